@@ -60,10 +60,15 @@ def _scalar_reducer(kind: type[Any], plain: type[Any]) -> Callable[[Any], Reduce
 
 def _reduce_array(value: Any) -> Reduced | None:
     found = lent(value)
-    if found is None:
+    if found is not None:
+        return array, (found[0], value.shape, found[1])
+    flags, dtype = value.flags, value.dtype
+    if flags.c_contiguous or not _DTYPE_NAMES.get(dtype) or dtype.metadata:
         return None
-    name, flat = found
-    return array, (name, value.shape, flat)
+    if flags.f_contiguous:
+        return getattr, (value.T, "T")
+    # numpy would copy a column or a slice into the pickle, and its readers out of that.
+    return _reduce_array(value.copy())
 
 
 def array(name: str, shape: tuple[int, ...], data: Any) -> Any:

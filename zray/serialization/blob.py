@@ -19,7 +19,7 @@ import os
 import pickle
 import struct
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -30,11 +30,9 @@ from . import arrays, collector, numbered, small_arrays
 from .collector import open_collectors
 from .data import decode_data
 from .reducers import dump_by_value
-from .sending import dump_sending, dump_sending_by_value
+from .sending import INBAND_BUFFER_BYTES_MAX, Output, dump_sending, dump_sending_by_value
 
 ALIGNMENT_BYTES = 64
-INBAND_BUFFER_BYTES_MAX = 4096
-"""Buffers below this are copied into the pickle: a buffer of its own costs 1 us on each side."""
 _DIRECT_BYTES_MIN = 64 * 1024
 """bytes from this size on skip the pickle; below, the pickle is a blob without a second copy."""
 _COPYTO_BYTES_MIN = 64 * 1024
@@ -158,10 +156,8 @@ def encode(value: Any) -> Encoded:
         return encode(value)  # It may be an array itself.
     if open_collectors:
         return _encode_carefully(value)  # References may be meant for whoever has opened it.
-    buffers: list[memoryview] = []
-    refs: list[Any] = []
     try:
-        sent = dump_sending(value, _keep_large(buffers), refs)
+        sent = dump_sending(value)
     except Exception as error:
         # Something in it pickles by itself and has met a reference, or it cannot be pickled at all.
         if not isinstance(error, _PICKLE_ERRORS) and succeeds(partial(_dumps, value, 5)):
@@ -169,7 +165,10 @@ def encode(value: Any) -> Encoded:
         return _encode_carefully(value)
     if sent is None:
         return _encode_by_value(value)
-    return _assemble(sent, buffers, tuple(refs))
+    inband, buffers, refs = sent
+    if buffers:
+        return _assemble(inband, buffers, refs)
+    return _tuple(Encoded, (inband, (), refs, len(inband), _PICKLED, b""))
 
 
 def pickled(value: Any) -> Encoded:
@@ -314,8 +313,8 @@ def read_with(view: bytes | memoryview, read: Read) -> Any:
 
 def written_with(write: Callable[[Callable[[pickle.PickleBuffer], bool]], bytes]) -> Encoded:
     """Return what `write` has pickled; it is given what decides which buffers stay outside."""
-    buffers: list[memoryview] = []
-    return _assemble(write(_keep_large(buffers)), buffers, ())
+    output = Output()
+    return _assemble(write(output.keep), output.buffers, ())
 
 
 def rebuilt(encoded: Encoded, *, writable: bool = False) -> Any:
@@ -329,45 +328,31 @@ def rebuilt(encoded: Encoded, *, writable: bool = False) -> Any:
 # ------------------------------------------------------------------------------------- encoding
 
 
-def _keep_large(buffers: list[memoryview]) -> Callable[[pickle.PickleBuffer], bool]:
-    """Make a callback that sends small buffers in-band and appends large ones to `buffers`."""
-
-    def keep(buffer: pickle.PickleBuffer) -> bool:
-        flat = buffer.raw()
-        if len(flat) < INBAND_BUFFER_BYTES_MAX:
-            return True
-        buffers.append(flat)
-        return False
-
-    return keep
-
-
 def _encode_carefully(value: Any) -> Encoded:
     """Encode with a collector open, for what pickles by itself: plainly if that will do."""
-    buffers: list[memoryview] = []
     refs = collector.start()
     try:
-        sent = dump_sending(value, _keep_large(buffers), refs)
-        if sent is not None:
-            return _assemble(sent, buffers, tuple(refs))
+        sent = dump_sending(value)
     except Exception:
-        buffers.clear()  # By value it may go.
+        sent = None  # By value it may go.
     finally:
         collector.stop(refs)
-    return _encode_by_value(value)
+    if sent is None:
+        return _encode_by_value(value)
+    return _assemble(sent[0], sent[1], (*sent[2], *refs))
 
 
 def _encode_by_value(value: Any) -> Encoded:
     """Encode what takes code of the program along."""
-    buffers: list[memoryview] = []
+    output = Output()
     refs = collector.start()
     try:
-        inband = dump_sending_by_value(value, _keep_large(buffers))
-        return _assemble(inband, buffers, tuple(refs))
+        inband = dump_sending_by_value(value, output.keep)
+        return _assemble(inband, output.buffers, tuple(refs))
     except NotInitializedError:
         raise  # A reference of a session that has ended: not a matter of pickling.
     except Exception as error:
-        if succeeds(partial(dump_by_value, value, _keep_large([]))):
+        if succeeds(partial(dump_by_value, value, Output().keep)):
             raise  # It came from outside: a time limit of the program, say.
         raise _refusal(value, error) from error
     finally:
@@ -389,7 +374,7 @@ def _refusal(value: Any, error: Exception) -> ZrayError:
 
 
 def _assemble(
-    inband: bytes, buffers: list[memoryview], refs: tuple[Any, ...], codec: int = _PICKLED
+    inband: bytes, buffers: Sequence[memoryview], refs: tuple[Any, ...], codec: int = _PICKLED
 ) -> Encoded:
     """Work out the size of the blob."""
     if not buffers:
@@ -397,7 +382,7 @@ def _assemble(
     end = _HEADER.size + len(inband) + 8 * len(buffers)
     for buffer in buffers:
         end += -end % ALIGNMENT_BYTES + len(buffer)
-    return Encoded(inband, tuple(buffers), refs, end, codec)
+    return _tuple(Encoded, (inband, tuple(buffers), refs, end, codec, b""))
 
 
 def _head(encoded: Encoded) -> bytes:

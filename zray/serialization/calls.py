@@ -19,6 +19,8 @@ from .own_values import PLAIN, pickled_tuple
 
 Named = tuple[int | str, str, tuple[int, ...], Any]
 """Where an array belongs, the name of its dtype, its shape, its memory."""
+_FOR_PICKLE = frozenset((tuple, dict, set))
+"""No short way takes a call with one of these."""
 
 
 def encode_call(args: tuple[Any, ...], kwargs: dict[str, Any]) -> blob.Encoded:
@@ -29,6 +31,12 @@ def encode_call(args: tuple[Any, ...], kwargs: dict[str, Any]) -> blob.Encoded:
             encoded = blob.Encoded.of_array(array, _CALLS, _encode_first_call)
             assert encoded is not None
             return encoded
+    for value in args:
+        kind = type(value)
+        if kind in _FOR_PICKLE:
+            return _encode_whole(args, kwargs)
+        if kind not in PLAIN:
+            break
     return _encode_call(args, kwargs)
 
 

@@ -175,17 +175,21 @@ def function_by_hash(function: FunctionType) -> tuple[Any, ...] | None:
     return None if sent is None else (class_of, (sent.identity,))
 
 
-def maker_of_values(cls: type[Any]) -> tuple[bytes] | None:
-    """Return what value_of() makes an empty value of a class from; None: pickle has to do it.
+Named = tuple[tuple[bytes], bool]
+"""What class_of() is called with for a class, and whether value_of() can make its values."""
 
-    pickle would call four functions for each value. Here it calls one.
-    """
+
+def named(cls: type[Any]) -> Named | None:
+    """Return how a class is named, once its code is on its way; None: it goes by value."""
     sent = _on_its_way(cls)
-    return (sent.identity,) if sent is not None and sent.is_plain else None
+    return None if sent is None else ((sent.identity,), sent.is_plain)
 
 
 def value_of(identity: bytes) -> Any:
-    """Return a value without attributes, of the class with this code."""
+    """Return a value without attributes, of the class with this code.
+
+    pickle would call four functions for each value. Here it calls one.
+    """
     return object.__new__(class_of(identity))
 
 
@@ -298,7 +302,10 @@ def is_unchanged(made_of: Parts) -> bool:
         now = tuple(_held_by(value))
         if len(now) != len(held) or not all(map(is_, now, held)):
             return False
-    return not parts or all(namespace.get(name) is value for namespace, name, value in parts)
+    for namespace, name, value in parts:  # noqa: SIM110 - all() takes twice as long.
+        if namespace.get(name) is not value:
+            return False
+    return True
 
 
 def has_plain_values(cls: Any) -> bool:

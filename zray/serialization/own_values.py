@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import copyreg
 import pickle
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 from zray.protocol.pickles import FRAME, START, content
@@ -29,7 +29,6 @@ writers_of_refs: dict[type[Any], Callable[[Any, list[Any]], bytes]] = {}
 
 _VALUE_OF = VALUE + b"C\x10"
 _TUPLES = {1: b"\x85.", 2: b"\x86.", 3: b"\x87."}
-_NAMES = frozenset((str,))
 _CONTAINERS = frozenset((list, tuple, dict))
 _REFS_MAX = 64
 _ITEMS_MAX = 8192
@@ -96,17 +95,12 @@ def _list_of_refs(value: list[Any], refs: list[Any]) -> bytes | None:
     return b"](%be" % b"".join([writers_of_refs[type(each)](each, refs) for each in value])
 
 
-def _hold_plain(values: Iterable[Any]) -> bool:
-    """Whether these are plain, or lists, tuples and dicts of what is plain."""
-    for value in values:
-        kind = type(value)
-        if kind in PLAIN:
-            continue
-        if kind not in _CONTAINERS or len(value) > _ITEMS_MAX:
-            return False
-        if not PLAIN.issuperset(map(type, (*value, *value.values()) if kind is dict else value)):
-            return False
-    return True
+def _holds_plain(value: Any) -> bool:
+    """Whether this is a list, a tuple or a dict of what is plain."""
+    kind = type(value)
+    if kind not in _CONTAINERS or len(value) > _ITEMS_MAX:
+        return False
+    return PLAIN.issuperset(map(type, (*value, *value.values()) if kind is dict else value))
 
 
 def _made(value: Any) -> bytes | None:
@@ -120,14 +114,13 @@ def _made(value: Any) -> bytes | None:
     ):
         return None
     attributes = getattr(value, "__dict__", None)
-    if not (
-        attributes
-        and (PLAIN.issuperset(map(type, attributes.values())) or _hold_plain(attributes.values()))
-        and _NAMES.issuperset(map(type, attributes))
-    ):
+    if not attributes:
         return None
-    maker = own_code.maker_of_values(kind)
-    state = None if maker is None else content(_dumps(attributes, 5))
-    if maker is None or state is None:
+    for name, each in attributes.items():
+        if type(name) is not str or not (type(each) in PLAIN or _holds_plain(each)):
+            return None
+    named = own_code.named(kind)
+    if named is None or not named[1]:
         return None
-    return b"%b%b\x85R%bb" % (_VALUE_OF, *maker, state)
+    state = content(_dumps(attributes, 5))
+    return None if state is None else b"%b%b\x85R%bb" % (_VALUE_OF, named[0][0], state)
