@@ -39,6 +39,7 @@ from .work import TaskRange
 _loads = pickle.loads
 _dumps = pickle.dumps
 _PICKLE, _STORED = outcome.PICKLE, outcome.STORED
+_IN_MEMORY = (outcome.STORED, outcome.ELSEWHERE)
 _AHEAD_BYTES_MAX = 4 << 20
 _REFS_KEPT_MAX = 16
 """A call with more refs inside of its arguments is one that gathers: the next one has others."""
@@ -51,8 +52,14 @@ _LOCKED = (
 
 def remote_ids(filled: dict[Any, Any]) -> list[bytes]:
     """Return the objects among filled-in arguments that lie in a node's memory, each once."""
-    kinds = (outcome.STORED, outcome.ELSEWHERE)
-    return list(dict.fromkeys(each for each, found, *_part in filled.values() if found[0] in kinds))
+    there = (each for each, found, *_part in filled.values() if found[0] in _IN_MEMORY)
+    return list(dict.fromkeys(there))
+
+
+def _unreadable(data: bytes, error: Exception) -> errors.ZrayError:
+    from zray.serialization.unreadable import unreadable
+
+    return unreadable(data, error, "args")
 
 
 class Values:
@@ -76,7 +83,7 @@ class Values:
         """The thread that calls look_through() now and then: what others use is not kept."""
         self._seen: dict[bytes, None] = {}
         """Objects that calls have had as arguments of late: which comes again is kept."""
-        self._ending = outcome.Ending()
+        self._endings = outcome.Endings()
         self._calls = CallReader()
         self._alike = Alike()
         """What calls with a small array have in common with the last one."""
@@ -94,7 +101,13 @@ class Values:
             array = self._alike.read(data)
             if array is not None:
                 return (array,), {}
-        value = self._load(data, writable)
+        if data[0] == _PICKLE and not writable:
+            try:
+                value = _loads(data)  # _load() spelled out: this is in the way of each call.
+            except Exception as error:
+                raise _unreadable(data, error) from error
+        else:
+            value = self._load(data, writable)
         if type(value) is tuple:
             return value, {}
         if data[0] == _PICKLE and not writable:
@@ -107,9 +120,7 @@ class Values:
             try:
                 return _loads(data)
             except Exception as error:
-                from zray.serialization.unreadable import unreadable
-
-                raise unreadable(data, error, "args") from error
+                raise _unreadable(data, error) from error
         if data[0] == outcome.HOLDING:
             contained, inner = outcome.held(data)
             value = self._load(inner, writable)
@@ -126,7 +137,7 @@ class Values:
             if place is not None:
                 self.kept[parcel.identity] = True
                 return self._calls.read(parcel.view[place], writable=writable)
-        inner, filled = self._ending.parts(data)
+        inner, filled = self._endings.parts(data)
         if not inner:
             ((identity, found, *part),) = filled.values()
             if part:
@@ -134,20 +145,25 @@ class Values:
             return self.fetch(identity, found, writable)
         value = self._load(inner, writable)
         args, kwargs = decode_call(value, writable=writable)
-        brought: list[Key] = []
-        if len(filled) > 1 and not (
-            get_ident() == self.keeper and all(map(self.kept.__contains__, remote_ids(filled)))
-        ):
-            brought = self.bring(filled)
+        brought = self.bring(filled) if len(filled) > 1 and self._lacks(filled) else None
         try:
             for position, (identity, found) in filled.items():
-                if isinstance(position, str):
-                    kwargs[position] = self.fetch(identity, found, writable)
-                else:
+                if type(position) is int:
                     args[position] = self.fetch(identity, found, writable)
+                else:
+                    kwargs[position] = self.fetch(identity, found, writable)
         finally:
-            self.runtime.garbage.extend(brought)
+            if brought:
+                self.runtime.garbage.extend(brought)
         return [args, kwargs] if kwargs else tuple(args)
+
+    def _lacks(self, filled: dict[Any, Any]) -> bool:
+        """Whether a call takes an object in a node's memory that is not kept for this thread."""
+        kept = self.kept if get_ident() == self.keeper else ()
+        for identity, found in filled.values():
+            if found[0] in _IN_MEMORY and identity not in kept:
+                return True
+        return False
 
     def load_items(self, data: bytes, writable: bool = False) -> list[Any]:
         """Return the items of a map batch."""
@@ -195,7 +211,7 @@ class Values:
             part: where in the object it begins, and its bytes; None: all of it.
         """
         runtime = self.runtime
-        if found[0] != outcome.STORED and found[0] != outcome.ELSEWHERE:
+        if found[0] not in _IN_MEMORY:
             return runtime.objects.value(identity, found, writable=writable, decode=decode)
         references = runtime.session.references
         key = references.key_of(identity)

@@ -28,7 +28,9 @@ def _submit(node: NodeParts, process: Process, message: list[Any], payloads: lis
     if len(batches) != len(payloads):
         raise RemoteProtocolError("SUBMIT needs one payload a batch")
     job = node.job_of(process)
-    record = node.catalog.tasks_submitted(job, process.identity, batches, payloads)
+    record = node.catalog.tasks_submitted(
+        job, process.identity, batches, payloads, is_alone=not node.objects.home
+    )
     node.scheduler.books.now = node.loop.now
     inputs = {
         at: inputs_at(node.objects, batch[7], node.process)

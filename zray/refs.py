@@ -224,8 +224,8 @@ class _DoneCallback:
             return  # The loop is closed: nobody waits any more.
 
 
-def restore(identity: bytes) -> ObjectRef[Any]:
-    """Make the ref of an id that arrived pickled."""
+def restore(identity: bytes, found: bytes | None = None) -> ObjectRef[Any]:
+    """Make the ref of an id that arrived pickled, perhaps with its value."""
     if _current is None:
         raise errors.NotInitializedError("an ObjectRef was unpickled before zray.init()")
     client = _current()
@@ -234,19 +234,25 @@ def restore(identity: bytes) -> ObjectRef[Any]:
     # With acquire() and "try" a Ctrl-C between these leaves it taken, and nobody here lets it go.
     with client.lock:
         references.restore(key)
+        if found is not None:
+            references.came_along(key, found)
     return ObjectRef(client, key)
 
 
 def _send(ref: ObjectRef[Any], refs: list[Any]) -> tuple[Any, ...]:
     """Pickle a ref as part of a value, which keeps its object while it travels."""
     ref.travel_in(refs)
-    return restore, (ref.id,)
+    found = ref.client.session.references.along(ref.key)
+    return restore, (ref.id,) if found is None else (ref.id, found)
 
 
 def _write(ref: ObjectRef[Any], refs: list[Any]) -> bytes:
     """Do the same without a pickler."""
     ref.travel_in(refs)
-    return b"%bC\x10%b\x85R" % (REF, ref.id)
+    found = ref.client.session.references.along(ref.key)
+    if found is None:
+        return b"%bC\x10%b\x85R" % (REF, ref.id)
+    return b"%bC\x10%bB%b%b\x86R" % (REF, ref.id, len(found).to_bytes(4, "little"), found)
 
 
 reducers_of_refs[ObjectRef] = _send

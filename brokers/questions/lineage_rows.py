@@ -16,7 +16,7 @@ from typing import Any
 from zray.errors import RemoteProtocolError
 from zray.protocol.ids import OBJECT_ID_BYTES, PROCESS_ID_BYTES, number_of, object_id, owner_of
 from zray.protocol.packing import unpackb
-from zray.protocol.taken_refs import taken_in_batch
+from zray.protocol.taken_refs import refs_taken
 
 from ..disk.ledger import Ledger, unpack_blob
 from .parts import Parts
@@ -28,7 +28,6 @@ _PART_BYTES = 1 << 20
 _RUNS_ASKED_MAX = 1000
 _BEFORE_MAX = 3
 """Calls before one that are named; the others are counted."""
-_MODE_MAP = 1
 _TOGETHER = 500
 
 
@@ -104,13 +103,10 @@ def _without_arguments(record: bytes) -> list[Any] | None:
     if kind == "class":
         number, spec = rest
         return [kind, client, number, spec[1]]
-    if kind == "tasks":
-        row, payload = rest
-        try:
-            refs = taken_in_batch(payload, is_map=row[5] == _MODE_MAP)
-        except RemoteProtocolError:
-            refs = None  # Its worker may have failed on it; who asks says that it can't be read.
-        return [kind, client, row[0], row[1], row[2], refs]
+    if kind in ("tasks", "took"):
+        row, kept = rest
+        refs = kept if kind == "took" else refs_taken(row, kept)
+        return ["tasks", client, row[0], row[1], row[2], refs]
     return [kind, client, *rest]
 
 

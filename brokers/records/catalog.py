@@ -22,6 +22,7 @@ import msgpack
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
 from zray.protocol.ids import object_id
 from zray.protocol.limits import EVENTS_BATCH_MAX, EVENTS_MAX, LINEAGE_BYTES_MAX
+from zray.protocol.taken_refs import refs_taken
 
 from ..disk.engine import LmdbStore
 from ..disk.ledger import Ledger
@@ -55,6 +56,8 @@ KV_COMMANDS = {
 }
 """The GCS's commands for what a program asks of the key-value table, but for its keys."""
 
+_LONG_ARGUMENTS_BYTES = 2048
+"""Of a task: to write them to disk takes longer than to look for the refs in them."""
 _FAILURES_SHOWN = 20
 _DEAD_ACTORS_MAX = 10_000
 _ACTORS_TOGETHER = 100
@@ -337,21 +340,35 @@ class Catalog:
         self._remember(job, [msgpack.packb(("class", client, number, spec))])
 
     def tasks_submitted(
-        self, job: str, client: bytes, rows: list[list[Any]], payloads: list[bytes]
+        self,
+        job: str,
+        client: bytes,
+        rows: list[list[Any]],
+        payloads: list[bytes],
+        *,
+        is_alone: bool = False,
     ) -> int:
         """Append batches to the ledger, as they came; returns where the first of them is.
 
         -1: none can be kept, and the tasks run all the same.
+
+        Args:
+            job: whose ledger.
+            client: who has submitted them.
+            rows: as SUBMIT has them.
+            payloads: one for each row.
+            is_alone: there are no other nodes, so no result is lost and made again. Of long
+                arguments it is enough then to keep which refs they have.
         """
         _class, first, count, *_rest = rows[-1]
         self.last_tasks[client] = max(self.last_tasks.get(client, 0), first + count - 1)
-        return self._remember(
-            job,
-            [
-                msgpack.packb(("tasks", client, row, payload))
-                for row, payload in zip(rows, payloads, strict=True)
-            ],
-        )
+        records: list[bytes] = []
+        for row, payload in zip(rows, payloads, strict=True):
+            if is_alone and len(payload) >= _LONG_ARGUMENTS_BYTES * row[2]:
+                records.append(msgpack.packb(("took", client, row, refs_taken(row, payload))))
+            else:
+                records.append(msgpack.packb(("tasks", client, row, payload)))
+        return self._remember(job, records)
 
     def origins_told(self, job: str, client: bytes, notes: bytes, dropped: int) -> None:
         """Append what a client says of what was made of what, as it came."""

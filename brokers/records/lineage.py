@@ -3,7 +3,8 @@
 What    Lineage opens a job's ledger with its first record and drops it with the job's end, so a
         busy job cannot push out another one's lineage, and what nobody can ask for any more costs
         nothing. Records are packed lists: ["class", client, number, spec] of a function as it is
-        called, before ["tasks", client, row, payload] of a batch as it was submitted; and
+        called, before ["tasks", client, row, payload] of a batch as it was submitted, or
+        ["took", client, row, refs] of a long one on a node that is alone; and
         ["origins", client, notes, dropped] of which refs were taken, and which run submitted what;
         ["value", object, outcome] of a small object that others refer to.
 Never   looks into a record; removes lineage of a job that runs, but beyond its cap.

@@ -70,7 +70,7 @@ def test_others_pickle_instances_as_before():
     found = next_life(one)
     assert found.other.me == [found.other]
     assert found.other is not found
-    assert not states.custom_reducers
+    assert not states.custom_reducers.keys() & {Refers, Slots}
 
 
 def test_what_cannot_be_pickled_is_named():
@@ -78,7 +78,7 @@ def test_what_cannot_be_pickled_is_named():
     slots.count = (each for each in ())
     with pytest.raises(states.blob.SerializationError, match="generator"):
         states.state_of(slots)
-    assert not states.custom_reducers
+    assert not states.custom_reducers.keys() & {Refers, Slots}
 
 
 def test_a_getstate_that_raises_is_a_state_that_cannot_be_pickled():

@@ -274,7 +274,7 @@ class SimCatalog:
         self.last_tasks: dict[bytes, int] = {}
 
     def tasks_submitted(
-        self, job: str, client: bytes, rows: list[list[Any]], payloads: list[bytes]
+        self, job: str, client: bytes, rows: list[list[Any]], payloads: list[bytes], **_how: bool
     ) -> int:
         self.last_tasks[client] = rows[-1][1] + rows[-1][2] - 1
         pairs = zip(rows, payloads, strict=True)

@@ -79,6 +79,9 @@ class SimStream:
 class SimRuntime(SimProcess):
     """A process with the API."""
 
+    takes_ready = False
+    """Whether tasks whose arguments are here go together, and not each by itself."""
+
     def __init__(self, world: Any, identity: bytes) -> None:
         self._classes: dict[str, TaskClass] = {}
         self._exported: set[bytes] = set()
@@ -167,9 +170,13 @@ class SimRuntime(SimProcess):
         if script["refs"]:
             data = outcome.holding([ref.id for ref, _want in script["refs"]], data)
         if slots:
-            number: int = self.session.held_number(task_class, slots)
-            self._depends(number, task_class.returns, slots)
-            self.session.submit_held(task_class, number, data, slots, keep)
+            keys = list(slots)
+            ready = self.session.arguments_ready(data, slots) if self.takes_ready else None
+            if ready is None:
+                number: int = self.session.hold_task(task_class, data, slots, keep)
+            else:
+                number = self.session.tasks.submit(task_class, ready[0], keep, ready[1])
+            self._depends(number, task_class.returns, keys)
             return number
         return self.session.tasks.submit(task_class, data, keep)
 

@@ -15,6 +15,7 @@ from tests.sim.gateway import SimGateway
 from tests.sim.node import NODE, SimNode
 from tests.sim.process import STORED_BYTES, SimProcess
 from tests.sim.service import SimService
+from tests.sim.sharing import SharingDriver
 from tests.sim.worker import SimWorker
 from tests.sim.world import World
 from zray.protocol.ids import process_id
@@ -79,6 +80,13 @@ class Simulation:
             identity = process_id(NODE, b"g" + (1).to_bytes(3, "big"))
             world.names[identity] = "g1"
             self.gateways.append(SimGateway(world, identity, luck))
+        luck = random.Random(f"sharing {seed}")
+        if luck.random() < 0.25:
+            identity = process_id(NODE, b"d" + (9).to_bytes(3, "big"))
+            world.names[identity] = "d9"
+            self.drivers.append(
+                SharingDriver(world, identity, luck, crashes=crashes, small_store=small)
+            )
 
     def _start_worker(self, identity: bytes) -> None:
         SimWorker(self.world, identity)

@@ -44,6 +44,11 @@ def test_every_get_ends_and_nothing_is_left_behind(group: int, seed: int | None)
         simulate(number)
 
 
+def test_some_seeds_have_batches_that_share_a_ref_whose_value_moves_meanwhile() -> None:
+    drivers = (each for seed in range(SEEDS) for each in simulate(seed).drivers)
+    assert any(each.moved and each.session.taken.shared for each in drivers if each.takes_ready)
+
+
 def test_the_same_seed_tells_the_same_story() -> None:
     first, second = simulate(7), simulate(7)
     assert first.world.lines() == second.world.lines()

@@ -24,6 +24,7 @@ from zray.serialization.own_values import PLAIN, pickled_call
 if TYPE_CHECKING:
     from zray.client.gets import Gets
     from zray.session.references import Key
+    from zray.session.shared_argument import SharedArguments
 
 _dumps = pickle.dumps
 
@@ -114,29 +115,28 @@ def arguments_of(
     return _packed(parcels, encode_call(args, kwargs), slots, keep)
 
 
-def with_shared(runtime: Gets, args: tuple[Any, ...], first: ObjectRef[Any]) -> bytes | None:
-    """Return the arguments of a call that takes the objects which the one before it took.
+def with_shared(runtime: Gets, args: tuple[Any, ...], shared: SharedArguments) -> bytes | None:
+    """Return the arguments of a call that takes the objects which some before it took.
 
     None: it is not as simple.
 
     Args:
         runtime: the session's.
         args: positional, and all that there are.
-        first: the first one that is a ref, or the last one.
+        shared: what is known of calls that began with the same ref.
     """
-    shared = runtime.session.shared_arguments
-    if first.key not in shared.keys:
-        return None
     others: list[Any] = list(args)
     count = len(args)
-    for place, key in zip(shared.places, shared.keys, strict=True):
+    for place, key in shared.places:
         ref = args[place] if place < count else None
         if type(ref) is not ObjectRef or ref.key != key or ref.client is not runtime:
             return None
         others[place] = None
-    if not PLAIN.issuperset(map(type, others)):
-        return None
-    return shared.with_others(_dumps(tuple(others), 5), runtime.results)
+    for value in others:
+        if type(value) not in PLAIN:
+            return None
+    data = _dumps(tuple(others), 5)
+    return shared.with_others(data, runtime.results) if len(data) <= PART_BYTES_MIN else None
 
 
 def arguments_in(parcels: Parcels, data: bytes, *, in_place: bool = False) -> Arguments:

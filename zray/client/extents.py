@@ -65,14 +65,18 @@ class Extents:
         """By size: with so few idle extents left more are asked for. The more go round the more
         first touches there are, so it begins with none, and grows where the answer comes late."""
 
-    def take_idle(self, nbytes: int) -> tuple[int, int, bool] | None:
+    def take_idle(self, nbytes: int, *, waits: bool = True) -> tuple[int, int, bool] | None:
         """Return what take() does, but None where none is idle: the node lends some ahead.
 
         What else this thread has taken stays its own.
+
+        Args:
+            nbytes: how many are wanted.
+            waits: for the node's answer, where it has been asked.
         """
         wanted = _in_pages(nbytes)
         if not self._cache.get(wanted):
-            self.hear_ahead()
+            self.hear_ahead(waits=waits)
         with self._client.lock:
             found = self._pop(wanted)
             if found is None:
@@ -198,9 +202,9 @@ class Extents:
         at_once(partial(self._cache.setdefault(extent_bytes, []).append, offset), forget)
         self._cached_bytes += extent_bytes
 
-    def hear_ahead(self) -> None:
+    def hear_ahead(self, *, waits: bool = True) -> None:
         """Learn what the node has lent ahead, so that give_back() has it. Takes no long time."""
-        self._client.questions.hear(self._ahead.values())
+        self._client.questions.hear(self._ahead.values(), waits=waits)
         for extent_bytes, question in list(self._ahead.items()):
             if question.answer is not None:
                 self._fetch_ahead(extent_bytes)

@@ -388,10 +388,19 @@ class Gets(Client):
     def locate(self, keys: Iterable[Key], purpose: int) -> None:
         """Ask the node where the values of these lie, of those that it alone can know."""
         results, references = self.results, self.session.references
+        if not (references.units or references.registered):
+            return
+        adopted = references.adopted
         absent = [
-            key for key in keys if (found := results.get(key)) is None or found[0] == _ELSEWHERE
+            key
+            for key in keys
+            if (
+                found[0] == _ELSEWHERE
+                if (found := results.get(key))
+                else type(key) is not int or key in adopted  # Else it comes by itself.
+            )
         ]
-        if absent and (references.units or references.registered):
+        if absent:
             with self.lock:
                 for key in absent:
                     references.locate(key, purpose)

@@ -193,9 +193,9 @@ class Objects:
             raise
         return offset, extent_bytes
 
-    def idle(self, nbytes: int) -> tuple[int, int] | None:
+    def idle(self, nbytes: int, *, waits: bool = True) -> tuple[int, int] | None:
         """Return an extent that lies idle here; None: there is none, or no memory for it."""
-        found = self.extents.take_idle(nbytes)
+        found = self.extents.take_idle(nbytes, waits=waits)
         if found is None:
             return None
         offset, extent_bytes, fresh = found
@@ -208,6 +208,29 @@ class Objects:
                     self.client.session.outbox.call(messages.FREE, [offset], then=named)
                 return None
         return offset, extent_bytes
+
+    def store(self, number: int) -> None:
+        """Move the value of a private object into an extent. The caller holds the session's lock.
+
+        So it waits for nothing. Where no extent is idle the value stays, and the node is asked for
+        some. All are of one size, whatever the value's: those of the last one serve the next.
+        """
+        results = self.client.session.results
+        found = results[number]
+        if len(found) > INLINE_BYTES_MAX:
+            return  # An item of a map may be.
+        try:
+            segment = self.segment
+            extent = self.idle(INLINE_BYTES_MAX, waits=False)
+        except errors.ObjectStoreFullError:
+            return  # This process can't map the store now. Messages do as well.
+        if extent is not None:
+            segment.writable(extent[0], len(found))[:] = found
+            at_once(
+                partial(self.own.__setitem__, number, extent),
+                partial(results.__setitem__, number, outcome.stored(extent[0], len(found))),
+                self.extents.named(extent[0]),
+            )
 
     def put_right(self) -> None:
         """An exception leaves a call of ours."""
@@ -269,7 +292,7 @@ class Objects:
             view = self._view(found, gone)
             kept = self.segment.readers.kept(view)
             if kept is not None:
-                kept.read = blob.array_reader(view)
+                kept.read = blob.reader(view)
         if kept is None or kept.read is None or writable or decode is not blob.decode:
             value = decode(view, writable=writable)
         else:

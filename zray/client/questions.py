@@ -141,12 +141,18 @@ class Questions:
                 raise
         return self._value(question)
 
-    def hear(self, wanted: Collection[Question]) -> None:
-        """Read the answers to these, unless another is due before them or a thread is at it."""
-        if self.lock.acquire(False):
+    def hear(self, wanted: Collection[Question], *, waits: bool = True) -> None:
+        """Read the answers to these, unless another is due before them or a thread is at it.
+
+        Args:
+            wanted: some that were asked ahead.
+            waits: also for those that have not come.
+        """
+        if not self.lock.is_mine and self.lock.acquire(False):
             try:
-                while self._owed and self._owed[0] in wanted and self._take_answer():
-                    pass
+                while self._owed and self._owed[0] in wanted:
+                    if not (waits or self._client.calls.has_come) or not self._take_answer():
+                        break
             finally:
                 self.lock.release()
 

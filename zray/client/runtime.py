@@ -98,6 +98,11 @@ class Runtime(Gets):
         self.session.on_cancel_asked = self._cancel_asked
         self.session.tasks.leases.took_refs = self.origins.leased
         self.parcels = Parcels(self)
+        self._shared = self.session.taken.shared
+        # The successor of a lost node runs tasks of its workers again, with what is in their
+        # arguments. What lay in that node's memory is gone.
+        if role == "driver" or not self.welcome["in_cluster"]:
+            self.session.references.store_private = self.objects.store
         in_place.connect(self)
         self._left = self.session.references.unheard.left
         self.unsent += (self.abandoned_batches, self.abandoned_streams, self._left)
@@ -177,19 +182,30 @@ class Runtime(Gets):
         streaming: bool = False,
     ) -> int:
         """Submit one task; returns the number of its first return."""
-        number, value = 0, None
+        number = 0
         packed: Arguments | None = None
+        data: bytes | None = None
+        keep: object = None
+        inputs: Sequence[bytes] = ()
         try:
             for value in (*args, *kwargs.values()) if kwargs else args:
                 if type(value) not in PLAIN:
+                    if type(value) is ObjectRef and not kwargs:
+                        shared = self._shared.get(value.key)
+                        if shared is not None:
+                            data, inputs = with_shared(self, args, shared), shared.inputs
+                            keep = value if len(shared.places) == 1 else args
                     break
             else:
                 data = _dumps([args, kwargs] if kwargs else args, 5)
-                if len(data) <= PART_BYTES_MIN:
+                if len(data) > PART_BYTES_MIN:
+                    packed = arguments_in(self.parcels, data, in_place=self.waits_for_each)
+            if packed is None:
+                if data is not None:
                     lock = self.lock
                     lock.acquire()  # As "with" does, for less.
                     try:
-                        number = self.session.tasks.submit(task_class, data, None)
+                        number = self.session.tasks.submit(task_class, data, keep, inputs)
                         if streaming:
                             self.session.streams.start(number)
                     except BaseException:
@@ -199,15 +215,6 @@ class Runtime(Gets):
                         lock.release()
                     self.submitted()
                     return number
-                packed = arguments_in(self.parcels, data, in_place=self.waits_for_each)
-            if type(value) is ObjectRef and not (kwargs or streaming):
-                shared = with_shared(self, args, value)
-                if shared is not None:
-                    with self.lock:
-                        number = self.session.tasks.submit(task_class, shared, args)
-                    self.submitted()
-                    return number
-            if packed is None:
                 packed = arguments_of(self.parcels, args, kwargs, in_place=self.waits_for_each)
             if packed.place is not None:
                 number = 0 if streaming else in_place.submit(self, task_class, packed.place)
@@ -233,14 +240,11 @@ class Runtime(Gets):
         session = self.session
         if not packed.slots:
             return session.tasks.submit(task_class, packed.blob, packed.keep)
-        held = (packed.blob, packed.slots, packed.keep)
-        ready = session.submit_ready(task_class, *held)
+        ready = session.arguments_ready(packed.blob, packed.slots)
         if ready is not None:
-            return ready
+            return session.tasks.submit(task_class, ready[0], packed.keep, ready[1])
         session.now = time.monotonic()
-        number = session.held_number(task_class, packed.slots)
-        session.submit_held(task_class, number, *held)
-        return number
+        return session.hold_task(task_class, packed.blob, packed.slots, packed.keep)
 
     def _naming(self, refs: Sequence[ObjectRef[Any]], data: bytes) -> bytes:
         """Return a task's arguments with the ids of the objects that refs in them are of.
@@ -445,13 +449,11 @@ class Runtime(Gets):
             if len(data) <= INLINE_BYTES_MAX:
                 return self._send_call(route, method, returns, data, None, keep, retries)
         if type(value) is ObjectRef and not kwargs and self.before_passing is None:
-            shared = with_shared(self, args, value)
-            if shared is not None:
-                with_them = (keep, args)
-                number = self._send_call(route, method, returns, shared, None, with_them, retries)
+            shared = self._shared.get(value.key)
+            if shared is not None and (ready := with_shared(self, args, shared)) is not None:
+                number = self._send_call(route, method, returns, ready, None, (keep, args), retries)
                 if not self.origins.is_crowded():
-                    keys = tuple({each.key: None for each in args if type(each) is ObjectRef})
-                    self.origins.called(number, (route.actor, method), keys)
+                    self.origins.called(number, (route.actor, method), shared.keys)
                 return number
         packed = arguments_of(self.parcels, args, kwargs)
         if self.before_passing is not None and packed.keep:
@@ -550,8 +552,8 @@ class Runtime(Gets):
                         session.streams.start(number)
                     arguments: bytes | None = data
                     if slots:
-                        filled = session.filled_now(slots)
-                        arguments = None if filled is None else outcome.arguments(data, filled)
+                        ready = session.arguments_ready(data, slots, route.actor)
+                        arguments = None if ready is None else ready[0]
                     call = ActorCall(number, method, returns, arguments, keep, retries)
                     session.actors.call(route, call)
                     if slots and arguments is None:

@@ -210,7 +210,8 @@ class Sender:
             self.flush()
         elif len(route.pending) > 1:
             self._calls_again = True
-            self.submitted()
+            if self.waits_for_each or self.session.outbox.messages or not self.background.armed:
+                self.submitted()
         elif self._calls_each_once and not self._calls_again:
             self.flush_in_turn()
         else:

@@ -18,6 +18,7 @@ from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 from zray.signals.steps import at_once
 
 from .outflow import READ_BYTES, Outflow
+from .poller import is_readable
 from .shortages import patiently
 
 _LENGTH = struct.Struct("<I")
@@ -93,6 +94,11 @@ class Calls:
                 received.pop()
                 return False
         return True
+
+    @property
+    def has_come(self) -> bool:
+        """Whether the next answer has begun to come, or the stream's end."""
+        return bool(self.answers or self._received) or is_readable(self.socket.fileno(), 0.0)
 
     def _take_apart(self) -> None:
         """Make messages of what was read, in one step with forgetting it."""

@@ -10,6 +10,13 @@ PROTOCOL_VERSION = 2
 INLINE_BYTES_MAX = 64 * 1024
 """Values up to this size ride inside messages; larger ones go to shared memory."""
 
+ALONG_BYTES_MAX = 512
+"""A value up to this size travels with its ref inside of other values: nobody asks the node."""
+COPIED_VALUE_BYTES_MIN = 2 * 1024
+"""A smaller value is copied into the arguments of calls however many take its ref."""
+COPIED_BYTES_MAX = 256 * 1024
+"""So much of a larger one is copied for calls that follow each other. Then it moves to shared
+memory, which costs as much once."""
 BATCH_TASKS_MAX = 128
 """Tasks in one batch: one message, one queue entry. 128 hides the cost of the message."""
 

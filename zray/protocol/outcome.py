@@ -28,6 +28,9 @@ _IN_PLACE = bytes([IN_PLACE])
 _WRITTEN_MAX = 2
 _SHORT, _SHORT_BYTES_MAX = bytes([ARGUMENTS, 0x92, 0xC4]), 255
 """How arguments() begins where its blob is short: msgpack's list of two, and bytes."""
+_LONGER = bytes([ARGUMENTS, 0x92, 0xC5])
+"""The same where its length takes two bytes."""
+_ENDINGS_MAX, _ENDING_BYTES_MAX = 64, 1024
 _PART, _UINT32 = struct.Struct(">BIBI"), 0xCE
 """Two numbers as msgpack writes them, always in as many bytes."""
 ELSEWHERE_OUTCOME = bytes([ELSEWHERE])
@@ -120,11 +123,11 @@ def ending(filled: Mapping[Any, Any]) -> bytes:
     return packed
 
 
-def ended(blob: bytes, ending: bytes) -> bytes | None:
-    """Return what arguments() does of `blob` and what ending() was given; None: it is too long."""
-    if len(blob) > _SHORT_BYTES_MAX:
-        return None
-    return b"%b%c%b%b" % (_SHORT, len(blob), blob, ending)
+def ended(blob: bytes, ending: bytes) -> bytes:
+    """Return what arguments() does of `blob`, less than 64 KiB, and what ending() was given."""
+    if len(blob) <= _SHORT_BYTES_MAX:
+        return b"%b%c%b%b" % (_SHORT, len(blob), blob, ending)
+    return b"%b%b%b%b" % (_LONGER, len(blob).to_bytes(2, "big"), blob, ending)
 
 
 def parts_of(identity: ObjectId, found: bytes) -> bytes:
@@ -154,25 +157,32 @@ def arguments_parts(packed: bytes) -> tuple[bytes, dict[Any, Any]]:
     return blob, filled
 
 
-class Ending:
-    """How arguments ended last: thousands of calls take the same object in the same place."""
+class Endings:
+    """How arguments have ended of late: thousands of calls take the same objects."""
 
-    __slots__ = ("_bytes", "_filled")
+    __slots__ = ("_known",)
 
     def __init__(self) -> None:
-        self._bytes = b""
-        self._filled: dict[Any, Any] = {}
+        self._known: dict[bytes, dict[Any, Any]] = {}
 
     def parts(self, packed: bytes) -> tuple[bytes, dict[Any, Any]]:
         """Return what arguments_parts() does; the dict is the same for calls that end alike."""
-        if packed[:3] != _SHORT:
+        head = packed[:3]
+        if head == _SHORT:
+            begin, end = 4, 4 + packed[3]
+        elif head == _LONGER:
+            begin, end = 5, 5 + (packed[3] << 8 | packed[4])
+        else:
             return arguments_parts(packed)
-        end = 4 + packed[3]
-        if packed[end:] != self._bytes:
-            blob, self._filled = arguments_parts(packed)
-            self._bytes = packed[end:]
-            return blob, self._filled
-        return packed[4:end], self._filled
+        if len(packed) - end > _ENDING_BYTES_MAX:
+            return arguments_parts(packed)
+        ending = packed[end:]
+        filled = self._known.get(ending)
+        if filled is None:
+            if len(self._known) >= _ENDINGS_MAX:
+                self._known.clear()
+            filled = self._known[ending] = arguments_parts(packed)[1]
+        return packed[begin:end], filled
 
 
 def inputs_of(packed: bytes, count: int = 1) -> list[tuple[bytes, ...]]:

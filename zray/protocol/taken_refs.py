@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from typing import Any
 
 from zray.errors import RemoteProtocolError
 
@@ -22,6 +23,8 @@ _HOME = b"zray.refs"
 """Where a ref's pickle says that it is to be made."""
 _INSIDE = re.compile(rb"C\x10(.{%d})\x94\x85\x94R" % OBJECT_ID_BYTES, re.DOTALL)
 """An id as the one argument of what is called there."""
+
+_MODE_MAP = 1
 
 SOME = -1
 """In the place of an item: nobody knows which."""
@@ -55,6 +58,14 @@ def taken_in_batch(payload: bytes, *, is_map: bool) -> list[tuple[int, list[byte
     except Exception as error:  # msgpack raises a dozen types for malformed input
         raise RemoteProtocolError(f"a batch that can't be read: {error!r}") from None
     return list(found.items())
+
+
+def refs_taken(row: list[Any], payload: bytes) -> list[tuple[int, list[bytes]]] | None:
+    """Return the same of a row of SUBMIT; None: it can't be read, and its worker fails on it."""
+    try:
+        return taken_in_batch(payload, is_map=row[5] == _MODE_MAP)
+    except RemoteProtocolError:
+        return None
 
 
 def _named(arguments: bytes) -> Iterable[tuple[int | str, bytes]]:

@@ -47,7 +47,6 @@ _PICKLED, _NDARRAY, _BYTES, _BYTEARRAY, _DATA = range(5)
 _PICKLE_TAG = 0x80
 _ARRAY_HEAD = bytes((_TAG, _VERSION, _NDARRAY))
 _HEADER = struct.Struct("<BBBxIQ")
-_ONE_LENGTH = struct.Struct("<Q")
 _ATOMS = frozenset((int, str, float, bool, type(None)))
 numbered.register()
 _dumps, _loads = pickle.dumps, pickle.loads
@@ -292,17 +291,27 @@ def made_anew(
     return _loads(encoded.inband, buffers=buffers)
 
 
-def array_reader(view: memoryview) -> Callable[[memoryview], Any] | None:
+def reader(view: memoryview) -> Callable[[memoryview], Any] | None:
     """Return what reads this blob again from other views of the same bytes; None: decode() has to.
 
-    Only for an array that is a whole blob: its shape need not be looked up for each reader.
+    Where its parts lie, and the shape of an array, need not be looked up for each reader.
     """
-    if view[0] != _TAG or view.readonly or view[2] != _NDARRAY:
+    if view[0] != _TAG or view.readonly or view[2] not in (_NDARRAY, _PICKLED):
         return None
-    _tag, _version, _codec, _count, inband_len = _HEADER.unpack_from(view)
+    _tag, _version, codec, count, inband_len = _HEADER.unpack_from(view)
     end = _HEADER.size + inband_len
-    start = end + 8 + -(end + 8) % ALIGNMENT_BYTES
-    return arrays.reader(bytes(view[_HEADER.size : end]), start)
+    inband, places = slice(_HEADER.size, end), _places(view, end, count)
+    if codec == _NDARRAY:
+        return arrays.reader(bytes(view[inband]), places[0].start)
+
+    def read(again: memoryview) -> Any:
+        try:
+            return _loads(again[inband], buffers=map(again.__getitem__, places))
+        except Exception:
+            decode(again)  # This says what can't be rebuilt.
+            raise
+
+    return read
 
 
 def read_with(view: bytes | memoryview, read: Read) -> Any:
@@ -451,15 +460,7 @@ def _decode_parts(view: memoryview, writable: bool, read: Read | None = None) ->
         return _rebuild_array(bytes(inband), view, start + -start % ALIGNMENT_BYTES, writable)
     if codec == _DATA and not count and end == len(view):  # Each call from outside is one.
         return decode_data(inband, (), writable=writable)
-    lengths = _ONE_LENGTH.unpack_from(view, end) if count == 1 else _lengths(view, end, count)
-    end += 8 * count
-    buffers: list[memoryview] = []
-    for length in lengths:
-        start = end + -end % ALIGNMENT_BYTES
-        end = start + length
-        buffers.append(view[start:end])
-    if end > len(view):
-        raise SerializationError(f"a blob of {end} bytes was cut off at {len(view)}")
+    buffers = [view[place] for place in _places(view, end, count)]
     if codec == _BYTES:
         return bytes(buffers[0])
     if codec == _BYTEARRAY:
@@ -477,8 +478,18 @@ def _decode_parts(view: memoryview, writable: bool, read: Read | None = None) ->
     return _loads(inband, buffers=buffers)
 
 
-def _lengths(view: memoryview, start: int, count: int) -> tuple[int, ...]:
-    return struct.unpack_from(f"<{count}Q", view, start)
+def _places(view: memoryview, end: int, count: int) -> list[slice]:
+    """Return where the buffers of a blob lie whose pickle has this end."""
+    lengths = struct.unpack_from(f"<{count}Q", view, end)
+    end += 8 * count
+    places: list[slice] = []
+    for length in lengths:
+        start = end + -end % ALIGNMENT_BYTES
+        end = start + length
+        places.append(slice(start, end))
+    if end > len(view):
+        raise SerializationError(f"a blob of {end} bytes was cut off at {len(view)}")
+    return places
 
 
 def _rebuild_array(head: bytes, view: memoryview, start: int, writable: bool) -> Any:

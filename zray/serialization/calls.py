@@ -16,6 +16,7 @@ from zray.errors import SerializationError
 
 from . import arrays, blob, small_arrays
 from .own_values import PLAIN, pickled_tuple
+from .sending import INBAND_BUFFER_BYTES_MAX
 
 Named = tuple[int | str, str, tuple[int, ...], Any]
 """Where an array belongs, the name of its dtype, its shape, its memory."""
@@ -27,7 +28,7 @@ def encode_call(args: tuple[Any, ...], kwargs: dict[str, Any]) -> blob.Encoded:
     """Encode arguments; raises as blob.encode() does."""
     if len(args) == 1 and not kwargs and type(args[0]) is arrays.array_type:
         (array,) = args
-        if array.nbytes >= blob.INBAND_BUFFER_BYTES_MAX:
+        if array.nbytes >= INBAND_BUFFER_BYTES_MAX:
             encoded = blob.Encoded.of_array(array, _CALLS, _encode_first_call)
             assert encoded is not None
             return encoded
@@ -46,7 +47,7 @@ def _encode_first_call(array: Any) -> blob.Encoded:
 
 def small_call(array: Any) -> bytes | None:
     """Return a call with an array and nothing else; None: encode_call() has to look at it."""
-    if array.nbytes >= blob.INBAND_BUFFER_BYTES_MAX:
+    if array.nbytes >= INBAND_BUFFER_BYTES_MAX:
         return None
     return small_arrays.write(array, _SMALL_CALLS, _write_first_call)
 
@@ -87,7 +88,7 @@ def _encode_call(args: tuple[Any, ...], kwargs: dict[str, Any]) -> blob.Encoded:
         else:
             by_name[place] = None
     call = [tuple(by_place), by_name, named]
-    if nbytes < blob.INBAND_BUFFER_BYTES_MAX:
+    if nbytes < INBAND_BUFFER_BYTES_MAX:
         return blob.pickled(call)
     return blob.written_with(lambda keep: pickle.dumps(call, 5, buffer_callback=keep))
 

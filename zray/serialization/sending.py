@@ -23,7 +23,6 @@ from .reducers import (
     reducers_of_refs,
 )
 
-
 INBAND_BUFFER_BYTES_MAX = 4096
 """Buffers below this are copied into the pickle: a buffer of its own costs 1 us on each side."""
 

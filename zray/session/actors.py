@@ -158,14 +158,18 @@ class ActorCalls:
 
     def call(self, route: ActorRoute, call: ActorCall) -> None:
         """Add a call; one without arguments yet (None) holds back those behind it."""
-        route.pending[call.number] = call
-        self.by_number[call.number] = route
-        if call.arguments is not None:
-            route.pending_bytes += len(call.arguments)
-        if call.arguments is None or route.unready:
+        number, arguments = call.number, call.arguments
+        route.pending[number] = call
+        self.by_number[number] = route
+        if arguments is not None:
+            route.pending_bytes += len(arguments)
+        if arguments is None or route.unready:
             self._line_up(route, call)
-        else:
+        elif route.process is None:
             self._ready(route, call)
+        else:  # As mostly: the same for less.
+            route.outgoing.append([route.actor, number, call.method, call.returns, arguments])
+            self.dirty[route.actor] = route
 
     def _line_up(self, route: ActorRoute, call: ActorCall) -> None:
         """Some calls wait: this one does if it is of their line, or not ready itself."""

@@ -7,15 +7,16 @@ Never   knows when an outcome comes: Session fills it in.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
-from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, return_number
+from zray.protocol.ids import TASK_NUMBER_MAX, return_number
 from zray.protocol.outcome import PICKLE
 
 from .actors import ActorCalls, ActorRoute
 from .batches import TaskClass
 from .references import Key, References
+from .shared_argument import inputs_in
 from .tasks import Tasks
 
 Complete = Callable[[bytes], None]
@@ -29,8 +30,6 @@ class _Session(Protocol):
     tasks: Tasks
     references: References
     held_tasks: dict[int, HeldTask]
-
-    def inputs(self, keys: Collection[Key]) -> list[ObjectId]: ...
 
 
 class Held(Protocol):
@@ -94,8 +93,7 @@ class HeldTask:
     """A task that waits for its arguments: thousands may, so it is one object and no functions."""
 
     __slots__ = (
-        *("blob", "filled", "keep", "keys", "level", "number", "session", "since", "slots"),
-        "task_class",
+        *("blob", "filled", "keep", "level", "number", "session", "since", "slots", "task_class"),
     )
     since: float
 
@@ -107,14 +105,14 @@ class HeldTask:
         blob: bytes,
         slots: dict[Key, list[int | str]],
         keep: object,
+        level: int,
     ) -> None:
-        self.level = level_of(session.held_tasks, slots) if session.held_tasks else 0
+        self.level = level
         self.session = session
         self.task_class = task_class
         self.number = number
         self.blob = blob
         self.slots = slots
-        self.keys = tuple(slots)
         self.filled: dict[Any, Any] = {}
         self.keep = keep
 
@@ -128,7 +126,7 @@ class HeldTask:
         session, number = self.session, self.number
         if number in session.held_tasks:  # Else it was cancelled.
             # Values that could be written into the call lie nowhere else.
-            inputs = () if arguments[0] == PICKLE else session.inputs(self.keys)
+            inputs = () if arguments[0] == PICKLE else inputs_in(self.filled)
             session.tasks.submit_numbered(self.task_class, number, arguments, self.keep, inputs)
             session.held_tasks.pop(number, None)
 

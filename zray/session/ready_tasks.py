@@ -9,44 +9,38 @@ Never   forgets a task by itself: whoever is cut off while it makes a batch come
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple
 
 from zray.protocol.ids import ObjectId
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX
 
-if TYPE_CHECKING:
-    from .batches import TaskClass
+from .batches import TaskClass
 
 _LEVELS = 16
 """So many have numbers of their own: a chain may have thousands, and gains nothing by it."""
 
 
-class ReadyTask(NamedTuple):
-    """A task with all its arguments."""
-
-    task_class: TaskClass
-    arguments: bytes
-    keep: object
-    inputs: Sequence[ObjectId]
+ReadyTask = tuple[TaskClass, bytes, object, Sequence[ObjectId]]
+"""A task with all its arguments: its class, these, what they need alive, and its inputs."""
 
 
 class ReadyTasks(dict[int, ReadyTask]):
     """Those of one process, by number."""
 
     def batches(self) -> Iterator[tuple[int, list[ReadyTask]]]:
-        """Yield the first number and all tasks of each batch, until left() is said of all."""
-        while self:
-            first = min(self)
-            head = self[first]
-            tasks: list[ReadyTask] = []
-            nbytes = 0
-            while (task := self.get(first + len(tasks))) is not None:
-                if task.task_class is not head.task_class or task.inputs != head.inputs:
+        """Yield the first number and all tasks of each batch; left() is to be said of each."""
+        for first in sorted(self):
+            head = self.get(first)
+            if head is None:
+                continue
+            task_class, arguments, _keep, inputs = head
+            tasks, nbytes = [head], len(arguments)
+            for task in map(self.get, range(first + 1, first + BATCH_TASKS_MAX)):
+                if task is None or task[0] is not task_class or task[3] != inputs:
                     break
-                if len(tasks) >= BATCH_TASKS_MAX or nbytes >= BATCH_BYTES_MAX:
+                if nbytes >= BATCH_BYTES_MAX:
                     break
                 tasks.append(task)
-                nbytes += len(task.arguments)
+                nbytes += len(task[1])
             yield first, tasks
 
     def left(self, first: int, count: int) -> None:

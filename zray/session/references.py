@@ -14,7 +14,8 @@ from itertools import repeat
 from operator import itemgetter
 
 from zray.protocol import frames, messages, outcome
-from zray.protocol.ids import ObjectId, ProcessId, number_of, object_id, owner_of
+from zray.protocol.ids import ObjectId, ProcessId, number_of, object_id, owner_of, task_number_of
+from zray.protocol.limits import ALONG_BYTES_MAX
 from zray.protocol.purposes import Purpose
 from zray.signals.steps import at_once, called, run_all
 
@@ -83,6 +84,10 @@ class References:
         self.register_private: Callable[[int, list[ObjectId]], None] = lambda _number, _held: None
         """Set by the store client: hand the extent of a private object to the node, in one step
         with noting it here as registered."""
+        self.store_private: Callable[[int], None] = lambda _number: None
+        """Set by the store client: move a value that lies here into an extent, if one is idle."""
+        self._made_twice = 0
+        """The last task of which the node may have had a result that is not the one here."""
 
     def id_of(self, key: Key) -> ObjectId:
         """Return the 16-byte id of a key."""
@@ -135,6 +140,17 @@ class References:
             self.actors.discard(key)
             if not told:
                 self.unheard.came(key, cause)
+
+    def along(self, key: Key) -> bytes | None:
+        """Return the value that is to travel with a reference; None: its reader asks the node."""
+        found = self.results.get(key)
+        is_small = found is not None and len(found) <= ALONG_BYTES_MAX and found[0] in _VALUES
+        return found if is_small else None
+
+    def came_along(self, key: Key, found: bytes) -> None:
+        """A reference that was just restored has brought its value."""
+        if isinstance(key, bytes) and key not in self.located:  # Else the node's answer is awaited.
+            self.results.setdefault(key, found)
 
     def restore(self, key: Key) -> None:
         """Count a reference that arrived pickled; the first one takes a hold at the node."""
@@ -322,6 +338,20 @@ class References:
             return
         self._publish(key, found, first=True, then=counted)
 
+    def stored(self, key: Key) -> bytes:
+        """Have a value lie in shared memory from now on, where that can be; returns its outcome.
+
+        It can't where the node knows of the object: others have been told what it is.
+        """
+        if (
+            isinstance(key, int)
+            and self.results[key][0] in _VALUES
+            and not self.is_shared(key)
+            and task_number_of(key) > self._made_twice
+        ):
+            self.store_private(key)
+        return self.results[key]
+
     def arrived(self, number: int, found: bytes) -> None:
         """An outcome for one of this process's numbers is here: keep it, or let it go.
 
@@ -373,10 +403,12 @@ class References:
     def arrived_again(self, number: int, found: bytes) -> None:
         """An outcome of a second execution: give it up unless the first is still here."""
         if found[0] in _REGISTERED and number not in self.registered:
+            self._made_twice = max(self._made_twice, task_number_of(number))
             self.voided.append(self.id_of(number))
 
     def left_behind(self, number: int, *, is_awaited: bool) -> None:
         """A dead worker has made this for us, and no word of it is here: give it up, or wait."""
+        self._made_twice = max(self._made_twice, task_number_of(number))
         if is_awaited:
             self.doubtful.add(number)
         else:

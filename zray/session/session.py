@@ -22,6 +22,7 @@ from zray.protocol.ids import (
     return_number,
     task_number_of,
 )
+from zray.protocol.limits import COPIED_VALUE_BYTES_MIN
 from zray.protocol.method_names import name_of
 from zray.protocol.pickles import ONE_NONE, with_one
 from zray.protocol.purposes import Purpose
@@ -32,13 +33,11 @@ from .batches import TaskBatch, TaskClass
 from .held import Complete, Held, HeldActorCall, HeldCall, HeldTask, Whose, level_of
 from .outbox import Outbox
 from .references import Key, References
-from .shared_argument import NOTHING_SHARED, SharedArguments
+from .shared_argument import SharedArguments, Slots, Taken, inputs_in
 from .streams import Streams
 from .tasks import Tasks
 
 ErrorOutcome = Callable[[str, str], bytes]
-_SHARED_MAX = 8
-"""Calls with more objects gather something: the next one has others."""
 
 
 class Watch:
@@ -76,10 +75,7 @@ class Session:
         self.references = References(process, node, self.results, self.outbox)
         self.tasks = Tasks(node, self.results, self.references, self.outbox)
         self.actors = ActorCalls(self.references, self.outbox)
-        self.shared_arguments = NOTHING_SHARED
-        """What the last call had that took large objects, or small ones again."""
-        self._taken: tuple[Key, ...] = ()
-        """The objects that the last call took."""
+        self.taken = Taken()
         self.streams = Streams(self.references, self.outbox)
         self.held: dict[Key, list[Held]] = {}
         self.now = 0.0
@@ -154,7 +150,7 @@ class Session:
     def resolve(
         self,
         blob: bytes,
-        slots: dict[Key, list[int | str]],
+        slots: Slots,
         complete: Complete,
         fail: Complete | None,
         whose: Whose = (0, 0, "", b""),
@@ -190,17 +186,14 @@ class Session:
         positions = held.slots.get(key)
         if positions is None:
             return None
-        if found[0] == outcome.PICKLE and type(key) is int:  # As mostly: what follows, for less.
-            named = (self.process + key.to_bytes(8, "big"), found)
-        elif found[0] != outcome.ERROR:
-            named = self._as_argument(key, found)
-        else:
+        if found[0] == outcome.ERROR:
             self.references.unheard.dismiss(key)  # What takes it as an argument fails, and tells.
             if held.fail is not None:
                 held.fail(found)
                 held.slots.clear()
                 return None
-            named = self._as_argument(key, found)
+        is_copied = len(found) >= COPIED_VALUE_BYTES_MIN
+        named = self._as_argument(key, found, held.whose[3] if is_copied else b"")
         for position in positions:
             held.filled[position] = named
         if len(held.slots) == 1:  # Forgotten last, so that whoever is cut off comes here again.
@@ -208,12 +201,15 @@ class Session:
         del held.slots[key]
         return True
 
-    def _as_argument(self, key: Key, found: bytes) -> tuple[ObjectId, bytes]:
-        """Return what stands for an object's value among the arguments of a call."""
+    def _as_argument(self, key: Key, found: bytes, actor: bytes) -> tuple[ObjectId, bytes]:
+        """Return what stands for an object's value in a call of this actor, or in a task."""
+        if len(found) >= COPIED_VALUE_BYTES_MIN and self.taken.copied(key, len(found), actor):
+            found = self.references.stored(key)
         if found[0] == outcome.STORED or found[0] == outcome.ELSEWHERE:
             # What is on another node or on disk is fetched by who needs it, where that runs.
             self.references.share(key)
-        return self.references.id_of(key), found
+        identity = self.process + key.to_bytes(8, "big") if isinstance(key, int) else key
+        return identity, found
 
     @property
     def has_unsent(self) -> bool:
@@ -270,7 +266,8 @@ class Session:
         for key in news:
             if key in waiting and key in results:
                 for held in waiting[key]:
-                    if held.blob is ONE_NONE and type(key) is int and key in held.slots:
+                    is_small = len(results[key]) < COPIED_VALUE_BYTES_MIN
+                    if is_small and held.blob is ONE_NONE and type(key) is int and held.slots:
                         # As mostly, f(g(x)): what _fill() does, for a third.
                         made = with_one(results[key], process + key.to_bytes(8, "big"))
                         if made is not None:
@@ -313,86 +310,67 @@ class Session:
         number: int,
         method: str | bytes,
         blob: bytes,
-        slots: dict[Key, list[int | str]],
+        slots: Slots,
     ) -> None:
         """Complete an actor's call as soon as its arguments are here; the slots are its own now."""
         self._hold(HeldActorCall(self.actors, route, number, method, blob, slots))
 
-    def filled_now(
-        self, slots: dict[Key, list[int | str]]
-    ) -> dict[int | str, tuple[ObjectId, bytes]] | None:
-        """Return what stands for references among arguments; None: one is not here, or an error."""
-        results = self.results
+    def arguments_ready(
+        self, blob: bytes, slots: Slots, actor: bytes = b""
+    ) -> tuple[bytes, Sequence[ObjectId]] | None:
+        """Return arguments with their references filled in, and what inputs_in() says of them.
+
+        None: one is not here, or an error, so the call has to be held.
+
+        Args:
+            blob: the arguments, with None in the place of each reference.
+            slots: these places.
+            actor: who is called; empty for a task.
+        """
+        results, taken = self.results, self.taken
         for key in slots:
-            if key not in results:
+            found = results.get(key)
+            if found is None or found[0] == outcome.ERROR:
                 return None
+        first = next(iter(slots))
+        shared = taken.shared.get(first)
+        if shared is not None and shared.slots == slots:
+            arguments = shared.with_others(blob, results)
+            if arguments is not None:
+                return arguments, shared.inputs
         filled: dict[int | str, tuple[ObjectId, bytes]] = {}
-        is_large = False
         for key, positions in slots.items():
-            found = results[key]
-            if found[0] == outcome.ERROR:
-                return None
-            named = self._as_argument(key, found)
-            is_large = is_large or found[0] == outcome.STORED
+            named = self._as_argument(key, results[key], actor)
             for position in positions:
                 filled[position] = named
-        if len(filled) <= _SHARED_MAX:
-            taken = tuple(slots)
-            if is_large or taken == self._taken:
-                keys = {place: key for key, positions in slots.items() for place in positions}
-                self.shared_arguments = SharedArguments(keys, filled)
-            self._taken = taken
-        return filled
+        if taken.came_again(slots, filled):
+            taken.shared[first] = SharedArguments(slots, filled)
+        return outcome.arguments(blob, filled), inputs_in(filled)
 
-    def submit_ready(
-        self, task_class: TaskClass, blob: bytes, slots: dict[Key, list[int | str]], keep: object
-    ) -> int | None:
-        """Submit a task whose arguments are all here, together with others of its class.
-
-        Returns its number; None: it has to wait, or to fail (submit_held).
-        """
-        for key in slots:  # One that is missing is the usual case, and costs no call here.
-            if key not in self.results:
-                return None
-        filled = self.filled_now(slots)
-        if filled is None:
-            return None
-        inputs: Sequence[ObjectId] = ()
-        if outcome.ELSEWHERE_OUTCOME in [found for _identity, found in filled.values()]:
-            inputs = self.inputs(slots)
-        return self.tasks.submit(task_class, outcome.arguments(blob, filled), keep, inputs)
-
-    def held_number(self, task_class: TaskClass, slots: Iterable[Key]) -> int:
-        """Return a number for a task that submit_held() is about to get."""
-        return self.tasks.held_numbers.take(task_class, level_of(self.held_tasks, slots))
+    def hold_task(self, task_class: TaskClass, blob: bytes, slots: Slots, keep: object) -> int:
+        """Do as submit_held() does, with a number among those of its like; returns that."""
+        level = level_of(self.held_tasks, slots)
+        number = self.tasks.held_numbers.take(task_class, level)
+        self.submit_held(task_class, number, blob, slots, keep, level)
+        return number
 
     def submit_held(
         self,
         task_class: TaskClass,
         number: int,
         blob: bytes,
-        slots: dict[Key, list[int | str]],
+        slots: Slots,
         keep: object,
+        level: int = 0,
     ) -> None:
         """Submit a numbered task as soon as its arguments are here; the slots are its own now."""
-        held = HeldTask(self, task_class, number, blob, slots, keep)
+        held = HeldTask(self, task_class, number, blob, slots, keep, level)
         self.held_tasks[number] = held
         self._hold(held)
         if self.tasks.ready:
             self.tasks.close_ready()
 
-    def inputs(self, keys: Collection[Key]) -> list[ObjectId]:
-        """Return the ids of large arguments, where one at least is not in this node's memory."""
-        results = self.results
-        for key in keys:
-            if results.get(key, b"-")[0] == outcome.ELSEWHERE:
-                break
-        else:
-            return []
-        places = (outcome.STORED, outcome.ELSEWHERE)
-        return [self.references.id_of(key) for key in keys if results.get(key, b"-")[0] in places]
-
-    def arguments_now(self, blob: bytes, slots: dict[Key, list[int | str]] | None) -> bytes | None:
+    def arguments_now(self, blob: bytes, slots: Slots | None) -> bytes | None:
         """Return complete arguments; None where an outcome is an error, or not here yet."""
         if not slots:
             return blob
@@ -404,9 +382,7 @@ class Session:
         self.resolve(blob, slots, complete.append, None)
         return complete[0]
 
-    def arguments_later(
-        self, route: ActorRoute, blob: bytes, slots: dict[Key, list[int | str]]
-    ) -> None:
+    def arguments_later(self, route: ActorRoute, blob: bytes, slots: Slots) -> None:
         """Send the arguments of an actor that the node knows of as soon as they are here."""
 
         # What it waits for must come even where the actor is killed meanwhile: hence the default.
@@ -445,7 +421,7 @@ class Session:
         data: bytes,
         count: int,
         keep: list[Any],
-        slots: dict[Key, list[int | str]],
+        slots: Slots,
     ) -> TaskBatch:
         """Submit a map's batch, at once or when the refs among its items are here."""
         batch = self.tasks.map_batch(task_class, data, count, keep)

@@ -17,13 +17,13 @@ from zray.errors import RemoteProtocolError
 from zray.protocol import messages
 from zray.protocol.ids import ObjectId, ProcessId, return_number
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX
-from zray.protocol.packing import packb
+from zray.protocol.packing import pack_bytes, packb
 
 from .batches import MODE_CALLS, MODE_MAP, TaskBatch, TaskClass
 from .in_place import InPlaceCalls
 from .leases import Leases
 from .outbox import Outbox
-from .ready_tasks import HeldNumbers, ReadyTask, ReadyTasks
+from .ready_tasks import HeldNumbers, ReadyTasks
 from .references import Key, References
 
 
@@ -102,7 +102,9 @@ class Tasks:
         number = task_class.open_first + len(calls)
         task_class.open_bytes += len(arguments)
         if keep is not None:
-            task_class.open_keep.append(keep)
+            kept = task_class.open_keep
+            if not kept or kept[-1] is not keep:
+                kept.append(keep)
         calls.append(arguments)  # Last: from here on it is submitted, whoever is cut off.
         if len(calls) >= BATCH_TASKS_MAX or task_class.open_bytes >= BATCH_BYTES_MAX:
             self._close(task_class)
@@ -121,18 +123,17 @@ class Tasks:
         It leaves with close_ready(), together with those that became ready with it.
         """
         if number not in self.batches:  # Else whoever submitted it was cut off, and comes again.
-            self.ready[number] = ReadyTask(task_class, arguments, keep, inputs)
+            self.ready[number] = task_class, arguments, keep, inputs
 
     def close_ready(self) -> None:
         """Make batches of the tasks that have become ready."""
         for first, tasks in self.ready.batches():
             batch = self.batches.get(first)
             if batch is None:  # Else whoever made it was cut off.
-                head = tasks[0]
-                calls, keeps = [task.arguments for task in tasks], [task.keep for task in tasks]
-                payload = packb(calls)
-                batch = TaskBatch(head.task_class, first, len(tasks), MODE_CALLS, payload, keeps)
-                batch.inputs = head.inputs
+                classes, calls, keeps, inputs = zip(*tasks, strict=True)
+                payload = pack_bytes(calls)
+                batch = TaskBatch(classes[0], first, len(tasks), MODE_CALLS, payload, [*keeps])
+                batch.inputs = inputs[0]
                 self._add(batch)
             self.ready.left(first, batch.count)
 
@@ -231,7 +232,7 @@ class Tasks:
         made: dict[int, TaskBatch] = {}
         number = first
         for part in parts:
-            batch = TaskBatch(task_class, number, len(part), MODE_CALLS, packb(part), keep)
+            batch = TaskBatch(task_class, number, len(part), MODE_CALLS, pack_bytes(part), keep)
             batch.inputs = task_class.open_inputs
             made[number] = batch
             number += len(part)

@@ -65,10 +65,12 @@ class KeptView:
         if getrefcount(self._root) > 2:  # Ours, and that of the question.
             return None
         overlay, offset, nbytes, faults = self._watch.place
-        if not overlay.put_right(offset, nbytes, faults):
-            return None
-        self._watch.place = (overlay, offset, nbytes, overlay.watch.faults)
-        return memoryview(cast(Any, self._root))
+        if overlay.watch.count_faults() != faults:
+            if not overlay.put_right(offset, nbytes, faults):
+                return None
+            self._watch.place = (overlay, offset, nbytes, overlay.watch.faults)
+        root: Any = self._root
+        return memoryview(root)
 
 
 class Readers:

@@ -499,7 +499,7 @@ def test_a_value_is_pickled_while_another_one_is() -> None:
 def test_an_array_is_read_again_as_it_was_read_first(shape: tuple[int, ...]) -> None:
     array = np.arange(9000, dtype="f4").reshape(shape)
     view = memoryview(bytearray(blob.to_bytes(blob.encode(array))))
-    read = blob.array_reader(view)
+    read = blob.reader(view)
 
     assert read is not None
     for made in (read(view), blob.decode(view)):
@@ -507,8 +507,20 @@ def test_an_array_is_read_again_as_it_was_read_first(shape: tuple[int, ...]) -> 
         np.testing.assert_array_equal(made, array)
 
 
-def test_only_an_array_that_may_be_written_to_is_read_again_without_a_look() -> None:
+def test_arrays_in_a_value_are_read_again_from_the_view_that_is_given() -> None:
+    layers = {"first": np.arange(9000.0), "bias": np.ones(3), "last": np.arange(701)}
+    data = blob.to_bytes(blob.encode(layers))
+    read, again = blob.reader(memoryview(bytearray(data))), bytearray(data)
+
+    assert read is not None
+    made = read(memoryview(again))
+    np.testing.assert_equal(made, layers)
+    made["last"] += 1
+    assert again != data
+
+
+def test_what_is_locked_or_has_no_arrays_is_not_read_again_without_a_look() -> None:
     locked = np.arange(9000)
     locked.flags.writeable = False
-    for value in (locked, [np.arange(9000)], b"x" * 100_000, 1):
-        assert blob.array_reader(memoryview(bytearray(blob.to_bytes(blob.encode(value))))) is None
+    for value in (locked, b"x" * 100_000, 1):
+        assert blob.reader(memoryview(bytearray(blob.to_bytes(blob.encode(value))))) is None

@@ -53,15 +53,8 @@ class Client:
 
     def hold(self, *keys: int) -> int:
         """Submit a task that takes these as arguments; returns its number."""
-        number = self.session.held_number(self.function, keys)
-        self.session.submit_held(
-            self.function,
-            number,
-            b"\x80args",
-            {key: [position] for position, key in enumerate(keys)},
-            None,
-        )
-        return number
+        slots = {key: [position] for position, key in enumerate(keys)}
+        return self.session.hold_task(self.function, b"\x80args", slots, None)
 
     def sent(self, kind: int) -> list[list[Any]]:
         self.session.flush()
