@@ -41,6 +41,7 @@ from .work import ActorCall, ActorEnd, ActorStart, TaskClass, TaskRange
 from .worker import DRAIN_S, Worker
 
 _EARLY_MAX = 10_000
+_NEXT_MAX = 64
 _WHEN_DONE = ("", "max_calls")
 """Reasons of an EXIT that can wait."""
 _ITEMS_IDLE_S = 0.05
@@ -62,6 +63,7 @@ class Host:
         self.tasks = TaskRunner(workplace, self.interrupts, self.lender)
         self.actors = ActorRunner(workplace)
         self.repeatable = RepeatableCalls(workplace)
+        workplace.values.next_calls = self._next_calls
         self._early: OrderedDict[tuple[bytes, int, int], None] = OrderedDict()
         """Tasks cancelled before they arrived: the lifeline overtook the inbox."""
         self._awaited: list[int] = []
@@ -136,7 +138,7 @@ class Host:
                 if workplace.outbound.unsent or runtime.session.outbox:
                     workplace.outbound.flush()
                     self.tasks.forget_sent()
-                keeps = self.tasks.keeps_items or bool(values.kept) or self.repeatable.has_news
+                keeps = self.tasks.keeps_items or values.keeps or self.repeatable.has_news
                 if keeps and not runtime.wait_for_work(has_work, _ITEMS_IDLE_S):
                     self.repeatable.tell()
                     self.tasks.let_go()
@@ -153,6 +155,19 @@ class Host:
             self.perform(item)
             workplace.linger(stretch)
         return self._finish()
+
+    def _next_calls(self) -> list[bytes]:
+        """Return the arguments of what the calling thread is to run next."""
+        workplace = self.workplace
+        if threading.get_ident() != workplace.main_thread:
+            return []
+        if self.queue.running is not None:
+            return self.tasks.next_calls(_NEXT_MAX)
+        if workplace.shared or self.actors.loop is not None:
+            return []
+        items = self.queue.items  # Others only add to its end.
+        following = [items[at] for at in range(min(len(items), _NEXT_MAX))]
+        return [item.arguments for item in following if type(item) is ActorCall]
 
     def _has_work(self) -> bool:
         return bool(self.queue.items) or self.workplace.exiting is not None

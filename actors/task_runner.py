@@ -45,7 +45,6 @@ _now = time.monotonic
 _STEP_S = 0.0002
 _STEP_MAX = 256
 _PICKLE, _BLOB = outcome.PICKLE, outcome.BLOB
-_NEXT_MAX = 64
 
 
 class WorkerExitError(BaseException):
@@ -84,7 +83,6 @@ class TaskRunner:
         workplace.runtime.before_wait = self._before_wait
         self.surroundings = Surroundings(self._before_wait)
         values.before_fetch = self._look_ahead
-        values.next_calls = self._next_calls
 
     # -- ranges ----------------------------------------------------------------------------------
 
@@ -439,12 +437,13 @@ class TaskRunner:
         if self._current is not None and self._current.batch is not None:
             self._current.batch.clear()
 
-    def _next_calls(self) -> list[bytes]:
+    def next_calls(self, count_max: int) -> list[bytes]:
+        """Return the arguments of the tasks behind the running one (main thread)."""
         step = self._current
-        if step is None or threading.get_ident() != self.workplace.main_thread:
+        if step is None:
             return []
         item = step.running.number - step.work.first
-        return step.calls[item + 1 : step.work.high][:_NEXT_MAX]
+        return step.calls[item + 1 : step.work.high][:count_max]
 
     def _look_ahead(self) -> None:
         """The running task's arguments have to be fetched: so, it seems, have the next ones'."""

@@ -21,8 +21,9 @@ from zray import errors
 from zray.client.objects import OpenParcel
 from zray.client.runtime import Runtime
 from zray.protocol import messages, outcome
-from zray.protocol.ids import node_of, object_id
+from zray.protocol.ids import node_of, object_id, task_number_of
 from zray.protocol.limits import INLINE_BYTES_MAX
+from zray.protocol.packing import packb, unpackb
 from zray.protocol.purposes import Purpose
 from zray.serialization import blob
 from zray.serialization.calls import CallReader, alike_calls, decode_call
@@ -313,6 +314,8 @@ class Values:
         Without this each call with the weights of a policy would ask the node for them anew.
         """
         self._seen.clear()
+        if idle:
+            self.let_go_ahead()
         runtime = self.runtime
         with runtime.lock:
             for identity, was_used in list(self.kept.items()):
@@ -330,6 +333,8 @@ class Values:
         """Take a hold of another process's object; returns its outcome, ELSEWHERE perhaps."""
         runtime = self.runtime
         references = runtime.session.references
+        if self.work is None:
+            self.let_go_ahead()  # Of calls that were cancelled: an actor may never be idle.
         answers = runtime.request(messages.HOLD, [identity, *self._next_unknown(identity)], True)
         ((_identity, place), *others) = answers
         if others:
@@ -338,6 +343,8 @@ class Values:
                     if its_place is not None:
                         references.fetched(references.key_of(other), its_place)
                         self._ahead[other] = references.key_of(other)
+            if self.work is None:  # Those of tasks may go to other nodes yet: see prefetch.py.
+                runtime.locate(list(self._ahead.values()), Purpose.PREFETCH)
         if place is None:
             raise errors.ObjectLostError(
                 f"object {identity.hex()} is gone: its owner ended while the call was under way"
@@ -361,6 +368,11 @@ class Values:
                     if not references.is_shared(references.key_of(other)):
                         found[other] = None
         return list(found)
+
+    @property
+    def keeps(self) -> bool:
+        """Whether there is something for look_through() to give up."""
+        return bool(self.kept or self._ahead)
 
     def let_go_ahead(self) -> None:
         """The calls that were to run next have run, or were taken back."""
@@ -421,8 +433,10 @@ class Values:
         if encoded.nbytes > INLINE_BYTES_MAX:
             found = runtime.objects.write_result(encoded, identity, holder, held)
             if work is not None and work.direct and runtime.welcome["in_cluster"]:
+                # Tasks of threads come together, and the node is to run this one alone again.
+                call = unpackb(work.payload)[task_number_of(number) - work.first]
                 with runtime.lock:
-                    submitted = (work.task_class.number, work.payload)
+                    submitted = (work.task_class.number, packb([call]))
                     runtime.session.outbox.call(messages.LEASED_TASK, identity, *submitted)
             return found
         data = blob.to_bytes(encoded)

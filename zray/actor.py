@@ -29,12 +29,14 @@ from zray.protocol.sizes import check_size
 from zray.refs import ObjectRef, restore
 from zray.remote_function import (
     CalledWithOptions,
+    key_of,
     packed_retry_types,
     packed_spec,
     positional,
     refs_of,
     returns_of,
 )
+from zray.serialization.functions import twin_of
 from zray.serialization.numbered import HANDLE
 from zray.serialization.own_values import writers_of_refs
 from zray.serialization.reducers import reducers_of_refs
@@ -131,7 +133,7 @@ class ActorClass(CalledWithOptions):
             return value
         if name.startswith("__"):
             raise AttributeError(f"{name} is for instances of {self.__name__}")
-        return _twin(value)
+        return twin_of(value)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Set what is ours here, all else at the class: its methods may count there."""
@@ -315,25 +317,6 @@ _OWN_FIELDS = frozenset(
 )
 
 
-def _twin(function: FunctionType) -> FunctionType:
-    """Return the same function as another object.
-
-    pickle looks for functions under their names. If it found a class's methods there, they would
-    travel by name and the class by value, and super() in them would mean another class.
-    """
-    twin = FunctionType(
-        function.__code__,
-        function.__globals__,
-        function.__name__,
-        function.__defaults__,
-        function.__closure__,
-    )
-    twin.__kwdefaults__ = function.__kwdefaults__
-    functools.update_wrapper(twin, function)
-    del twin.__wrapped__  # type: ignore[attr-defined]
-    return twin
-
-
 def _create(actor: ActorClass, args: list[Any], kwargs: dict[str, Any]) -> ActorHandle:
     return actor.remote(*args, **kwargs)
 
@@ -382,6 +365,7 @@ class ActorMethod(CalledWithOptions):
         "_call",
         "_call_name",
         "_group",
+        "_latest",
         "_name",
         "_parameters",
         "_ref",
@@ -418,6 +402,8 @@ class ActorMethod(CalledWithOptions):
         self._retries = retries
         self._group = group
         self._parameters = parameters
+        self._latest: tuple[Any, ActorMethod] | None = None
+        """What options() was asked for last, and has made: programs call it in loops."""
         self._args_min, self._args_max = positional_range(parameters)
         self._call_name: str | bytes = f"{name}@{group}" if group else name
         if overrides:
@@ -445,6 +431,12 @@ class ActorMethod(CalledWithOptions):
 
     def options(self, **options: Any) -> ActorMethod:
         """Return the method with other options for the calls made through it."""
+        key, latest = key_of(options), self._latest
+        if key is None or latest is None or latest[0] != key:
+            latest = self._latest = key, self._with(options)
+        return latest[1]
+
+    def _with(self, options: dict[str, Any]) -> ActorMethod:
         parsed = MethodOptions.parse(options)
         returns = (
             self._returns if parsed.num_returns is None else returns_of(parsed.num_returns, None)

@@ -24,6 +24,7 @@ from zray.client.runtime import STREAMING, Runtime
 from zray.method_arguments import fitting
 from zray.options.table import TaskOptions
 from zray.refs import ObjectRef
+from zray.serialization import constants
 from zray.serialization.reducers import dump_by_value
 from zray.session.batches import TaskClass
 
@@ -379,6 +380,14 @@ class RemoteFunction(CalledWithOptions):
 
     def __repr__(self) -> str:
         return f"<remote function {self._name}>"
+
+
+def _function_of(remote: RemoteFunction) -> Any:
+    """Return all that may change of it; None: so may the files that its runtime_env names."""
+    return None if remote._options.runtime_env else remote._function
+
+
+constants.wrappers[RemoteFunction] = _function_of
 
 
 def with_dynamic_returns(

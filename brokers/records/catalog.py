@@ -56,7 +56,7 @@ KV_COMMANDS = {
 }
 """The GCS's commands for what a program asks of the key-value table, but for its keys."""
 
-_LONG_ARGUMENTS_BYTES = 2048
+_LONG_ARGUMENTS_BYTES = 512
 """Of a task: to write them to disk takes longer than to look for the refs in them."""
 _FAILURES_SHOWN = 20
 _DEAD_ACTORS_MAX = 10_000

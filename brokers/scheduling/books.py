@@ -38,6 +38,9 @@ _MANY_WAIT, _AHEAD_OF_MANY = 6, 4
 _TRIAL_S = 2.0
 """Of a function that takes longer one more task begins after each such time."""
 
+SHAPES_MANY = 32
+"""More are of a program that gives each task amounts of its own."""
+
 
 class Books:
     """Tasks, workers and resources of one node.
@@ -77,6 +80,13 @@ class Books:
         return self.runs_work and not self.is_leaving
 
     # -- changes ---------------------------------------------------------------------------------
+
+    def drop_shapes(self, is_over: Callable[[Shape], bool]) -> None:
+        """Forget shapes of which nothing waits, or nothing runs: each wake looks at them all."""
+        self.queues.drop_shapes(is_over)
+        for shape in [each for each, workers in self.running.items() if not workers]:
+            if is_over(shape):
+                del self.running[shape]
 
     def started(self, worker: WorkerState) -> None:
         """A worker is not on its way any more: it is ready, or dead."""

@@ -595,7 +595,7 @@ class Borrowing:
         self.forget(worker.process)
         del books.workers[worker.process]
         if worker.shape is not None:
-            books.running[worker.shape].pop(worker.process, None)
+            books.running.get(worker.shape, {}).pop(worker.process, None)
             worker.shape = None
         assert worker.lender is not None
         # The next borrower would count the calls of max_calls from the beginning.

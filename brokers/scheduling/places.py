@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from zray.protocol.units import CPU
+
 from ..capacity.load import ALIVE, LoadTable
 from ..capacity.placement import ANYWHERE, Where
-from .books import Books
+from .books import SHAPES_MANY, Books
 from .room import Room
 from .work import Claim, Shape
 
@@ -87,6 +89,17 @@ class Places:
         return len(by_shape) > 1 and any(
             queue and other is not shape and self.could_run(other)
             for other, queue in by_shape.items()
+        )
+
+    def stops_others(self, shape: Shape) -> bool:
+        """Return whether a shape waits here for a CPU, so that none of many others gets one."""
+        books = self._books
+        return (
+            len(books.queues.by_shape) >= SHAPES_MANY
+            and CPU in shape.amounts
+            and not (shape.was_lost or shape.where.group or books.resources.fits({CPU: 1}))
+            and self.may_run_here(shape.where, shape.amounts)
+            and all(worker.lender is None for worker in books.workers.values())
         )
 
     def _is_preferred_elsewhere(self, where: Where, amounts: Mapping[str, int]) -> bool:

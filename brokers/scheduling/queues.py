@@ -13,7 +13,6 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from itertools import takewhile
 
-from ..processes.jobs import job_of
 from .work import Range, Shape
 
 _CANCELS_MAX = 10_000
@@ -172,13 +171,10 @@ class TaskQueues:
         for key in [key for key in self.cancelled if key[0] == client]:
             del self.cancelled[key]
 
-    def drop_shapes(self, job: str) -> None:
-        """Forget the empty queues of a job that has ended."""
-        for shape in [
-            shape
-            for shape, queue in self.by_shape.items()
-            if not queue and job_of(shape.env) == job
-        ]:
+    def drop_shapes(self, is_over: Callable[[Shape], bool]) -> None:
+        """Forget empty queues, of the shapes that are not expected again."""
+        empty = [shape for shape, queue in self.by_shape.items() if not queue]
+        for shape in filter(is_over, empty):
             del self.by_shape[shape]
             del self.counts[shape]
             self._turns.pop(shape, None)

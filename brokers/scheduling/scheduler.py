@@ -23,11 +23,12 @@ from zray.protocol.limits import (
     WORKER_BACKLOG_US,
     WORKERS_MAX,
 )
+from zray.protocol.units import CPU
 
 from ..capacity.placement import ANYWHERE, SPREAD, Locality
 from ..capacity.resources import ResourceSet
 from ..processes.jobs import is_plain, job_of
-from .books import Books
+from .books import SHAPES_MANY, Books
 from .borrowing import Borrowing
 from .claims import Claims
 from .crashes import Crashes
@@ -334,13 +335,7 @@ class Scheduler:
             while pool:
                 self._end_idle(pool, _JOB_ENDED)
         self.borrowing.job_ended(job)
-        self.queues.drop_shapes(job)
-        for shape in [
-            shape
-            for shape, workers in self.running.items()
-            if not workers and job_of(shape.env) == job
-        ]:
-            del self.running[shape]
+        self.books.drop_shapes(lambda shape: job_of(shape.env) == job)
 
     # -- claims of the dispatcher ----------------------------------------------------------------
 
@@ -367,7 +362,10 @@ class Scheduler:
             self._keep_pool()
         if self.leases.goes_first:
             self.leases.serve()
+        is_full = False
         for shape in self.queues.shapes_waiting():
+            if is_full and CPU in shape.amounts:
+                continue  # There may be thousands: tasks that each name their memory, say.
             queue = self.queues.by_shape[shape]
             served = False
             while queue:
@@ -376,6 +374,7 @@ class Scheduler:
                 worker = self._place(shape)
                 if worker is None:
                     self._make_room(shape)
+                    is_full = is_full or self.places.stops_others(shape)
                     break
                 self._hand(worker, shape, queue)
                 served = self.leases.goes_first = True
@@ -500,6 +499,8 @@ class Scheduler:
         if worker is None:
             return
         worker.reported = now
+        if len(self.queues.by_shape) >= SHAPES_MANY:
+            self.books.drop_shapes(lambda _shape: True)
         for client, first, low, high, busy_us, *more in reports:
             task_class = self._progress(worker, client, first, low, high, busy_us)
             if task_class is not None and (len(more) > 1 or self.books.is_careful):
@@ -560,7 +561,7 @@ class Scheduler:
             self.borrowing.idle(worker)
             return
         if worker.shape is not None:
-            self.running[worker.shape].pop(worker.process, None)
+            self.running.get(worker.shape, {}).pop(worker.process, None)
         if worker.grant is not None:
             self.leaving.release(worker, self.books.now)
         worker.blocked = False

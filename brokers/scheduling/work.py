@@ -53,7 +53,7 @@ class Shape:
             stopped since memory ran short (shortage.py), else "".
     """
 
-    __slots__ = ("_key", "amounts", "care", "env", "was_lost", "where")
+    __slots__ = ("_hash", "_key", "amounts", "care", "env", "was_lost", "where")
 
     def __init__(
         self,
@@ -70,6 +70,7 @@ class Shape:
         self.was_lost = was_lost
         self.care = care
         self._key = (tuple(sorted(amounts.items())), env, where, was_lost, care)
+        self._hash = hash(self._key)
 
     def at(self, where: Where) -> Shape:
         """Return the same for other nodes."""
@@ -84,7 +85,7 @@ class Shape:
         return Shape(self.amounts, self.env, self.where, was_lost=self.was_lost, care=ALONE)
 
     def __hash__(self) -> int:
-        return hash(self._key)
+        return self._hash
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Shape) and other._key == self._key

@@ -29,7 +29,7 @@ from scripts.bench.report import commit, machine, page, show
 
 ROOT = Path(__file__).resolve().parents[2]
 QUESTIONS = (
-    *("calls", "variations", "recursion", "refs", "queued"),
+    *("calls", "variations", "programs", "recursion", "refs", "queued"),
     *("fan_in", "payload", "store", "startup"),
     *("recovery", "journals", "many_journals", "coming_and_going"),
     *("stragglers", "map", "memory", "shuffle"),

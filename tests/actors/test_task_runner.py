@@ -136,6 +136,7 @@ def test_arguments_of_tasks_that_were_taken_back_are_let_go() -> None:
     """A worker that was never idle kept them in memory for good."""
     runtime = NodeThatGrants()
     runner = runner_of(runtime)
+    runner.values.next_calls = lambda: runner.next_calls(64)
     ran: list[bytes] = []
 
     def take(identity: bytes) -> None:

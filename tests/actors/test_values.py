@@ -16,10 +16,12 @@ import pytest
 from tests.actors.fakes import FakeRuntime
 from zray.actors import values as values_module
 from zray.actors.values import Values
+from zray.actors.work import TaskClass, TaskRange
 from zray.client.objects import OpenParcel
 from zray.client.runtime import Runtime
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import object_id
+from zray.protocol.packing import packb
 from zray.serialization import blob
 
 OWNER = b"a-driver"
@@ -36,7 +38,7 @@ class NodeThatGrants(FakeRuntime):
         self.results = self.session.results
         self.garbage = self.session.references.garbage
         self.asked: list[list[bytes]] = []
-        self.locate: Any = None
+        self.locate: Any = lambda _keys, _purpose: None
         self.await_keys: Any = None
         value = lambda key, _known, **_how: (key,)  # noqa: E731 - two names for one answer
         self.closed: list[bytes] = []
@@ -164,6 +166,35 @@ def test_of_large_objects_of_the_next_calls_none_is_held(
     assert len(runtime.held()) == 2
     values.let_go_ahead()
     assert not runtime.held()
+
+
+def test_what_an_actor_has_asked_for_ahead_is_brought_and_goes_where_its_call_never_runs(
+    runtime: NodeThatGrants, values: Values
+) -> None:
+    first, cancelled, later, last = ids(4)
+    brought: list[Any] = []
+    runtime.locate = lambda keys, _purpose: brought.extend(keys)
+    for running, behind in ((first, cancelled), (later, last)):
+        values.next_calls = lambda each=behind: [outcome.arguments(b"", {"": (each, PLACE)})]
+        values.fetch(running, PLACE)
+        assert runtime.held() == {behind}
+    assert brought == [cancelled, last]
+    assert values.keeps
+    values.look_through(idle=True)
+    assert not runtime.held()
+
+
+def test_the_node_is_told_the_one_task_that_has_made_a_large_result_of_those_that_came_together(
+    runtime: NodeThatGrants, values: Values
+) -> None:
+    """It ran the first of them again for the result of any."""
+    runtime.welcome = {"in_cluster": True}
+    runtime.objects.write_result = lambda *_result: PLACE
+    task_class = TaskClass([b"f", "f", {}, 1, 3, None, 0], 4)
+    values.work = TaskRange(OWNER, task_class, 10, 3, 0, 3, 0, packb(CALLS[:3]), [], direct=True)
+    values.make_outcome(bytes(100_000), OWNER, 12)
+    (told,) = map(frames.unpack, runtime.session.outbox.calls)
+    assert told[3:] == [object_id(OWNER, 12), 4, packb([CALLS[2]])]
 
 
 def parts(identity: bytes) -> list[bytes]:

@@ -14,6 +14,7 @@ import pytest
 
 from zray.brokers.capacity.resources import ResourceSet
 from zray.brokers.processes.outbox import Send, Tell
+from zray.brokers.scheduling.books import SHAPES_MANY
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.work import Claim, Command, Fail, Fork, Granted, Kill, Run
 from zray.protocol import messages
@@ -500,3 +501,37 @@ def test_idle_workers_beyond_the_pool_are_ended(node: Node) -> None:
     node.start(W1, W2, b"worker-3")
     node.scheduler.retire(100.0, 5.0)
     assert node.commands() == [Tell(W1, messages.EXIT, ("",))]
+
+
+def test_tasks_that_each_name_amounts_of_their_own_all_run_and_leave_no_work_for_later_wakes(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each wake looked at each shape for each other one, also long after they had run."""
+    count, scheduler = 200, node.scheduler
+    node.start(W1, W2)
+    looks, others_wait = [], scheduler.places.others_wait
+    monkeypatch.setattr(
+        scheduler.places, "others_wait", lambda shape: looks.append(1) or others_wait(shape)
+    )
+    for number in range(1, count + 1):
+        node.declare(CLIENT, number, {"CPU": ONE, "disk": number})
+        node.submit(number, 1, number=number)
+    ran = []
+    while runs := node.runs():
+        for worker, first, low, high in runs:
+            ran.append(first)
+            scheduler.finished(worker, [[CLIENT, first, low, high, 10]], 0.0)
+    assert ran == list(range(1, count + 1))
+    assert len(looks) < 15 * count
+    assert max(len(scheduler.queues.by_shape), len(scheduler.running)) < 2 * SHAPES_MANY
+
+
+def test_what_needs_no_cpu_runs_while_many_shapes_wait_for_one(node: Node) -> None:
+    node.start(W1, W2, W3)
+    for number in range(1, 2 * SHAPES_MANY):
+        node.declare(CLIENT, number, {"CPU": ONE, "disk": number})
+        node.submit(number, 1, number=number)
+    node.commands()
+    node.declare(CLIENT, 100, {})
+    node.submit(100, 1, number=100)
+    assert [run[1:] for run in node.runs()] == [(100, 0, 1)]

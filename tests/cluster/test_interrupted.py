@@ -58,6 +58,11 @@ def drop_large() -> None:
     same.remote(0)
 
 
+def share_middle(echo: Any) -> list[Any]:
+    weights = zray.put(bytes(60_000))
+    return [call.remote(weights) for call in (same, echo.same) for _ in range(8)]
+
+
 CALLS: dict[str, Callable[[Any], Any]] = {
     "submit": lambda _echo: [same.remote(number) for number in range(3)],
     "get": lambda _echo: zray.get(same.remote(1)),
@@ -69,6 +74,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "put-large": lambda echo: [echo.same.remote(zray.put(LARGE))],
     "drop": lambda _echo: drop_large(),
     "pass-on": lambda echo: [same.remote(same.remote(1)), echo.same.remote(same.remote(2))],
+    "share": share_middle,
     "nested": lambda _echo: zray.get(same.remote([same.remote(1)])),
     "map": lambda _echo: [*same.map(range(20))][:2],
     "generator": lambda echo: list(echo.each.remote(3)),

@@ -66,6 +66,17 @@ def test_a_task_is_tied_to_the_refs_it_took(node: Context, leased: bool) -> None
     assert links(made) == {TAKES: {first.hex(), within.hex()}}
 
 
+def test_a_task_with_long_arguments_is_tied_to_its_refs_though_they_are_not_kept(
+    node: Context,
+) -> None:
+    first, within = zray.put(1), zray.put(2)
+    plain = [add.remote(bytes(3000)) for _ in range(20)]
+    made = [add.remote(first, [within], bytes(3000)) for _ in range(20)]
+    zray.get([*plain, *made], timeout=20)
+    assert links(plain[-1]) == {}
+    assert links(made[-1]) == {TAKES: {first.hex(), within.hex()}}
+
+
 def test_items_of_a_map_are_tied_to_their_own_refs(node: Context) -> None:
     first, second = load.remote(1), load.remote(2)
     mapped = load.map([first, 5, second])

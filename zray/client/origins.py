@@ -27,6 +27,7 @@ from zray.protocol.taken_refs import taken_in_batch
 
 if TYPE_CHECKING:
     from zray.client.execution import Execution
+    from zray.session.batches import TaskBatch
     from zray.session.references import Key
 
 _REFS_MAX = ORIGINS_NOTE_BYTES_MAX // 32
@@ -91,13 +92,14 @@ class Origins:
         """Note that a call or an actor takes refs, by their keys."""
         self._add((number, what, refs if len(refs) <= _REFS_MAX else refs[:_REFS_MAX]))
 
-    def leased(self, number: int, class_number: int, payload: bytes) -> None:
-        """Note the one task of a batch that takes refs and goes past the node."""
-        if len(payload) <= ORIGINS_NOTE_BYTES_MAX:
-            self._add((number, class_number, payload))  # Whoever reads it looks for the refs.
-        else:
-            refs = [each for _item, ids in taken_in_batch(payload, is_map=False) for each in ids]
-            self.called(number, class_number, refs)
+    def leased(self, batch: TaskBatch) -> None:
+        """Note the tasks of a batch that takes refs and goes past the node."""
+        payload, class_number = batch.payload, batch.task_class.number
+        if batch.count == 1 and len(payload) <= ORIGINS_NOTE_BYTES_MAX:
+            self._add((batch.first, class_number, payload))  # Whoever reads it looks for the refs.
+        elif batch.count == 1 or not self.is_crowded():
+            for item, refs in taken_in_batch(payload, is_map=False):
+                self.called(batch.first + item, class_number, refs)
 
     def submits(self, execution: Execution, children: list[int]) -> None:
         """A run has submitted something: it adds to this list what it submits from now on."""

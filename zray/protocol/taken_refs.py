@@ -24,6 +24,7 @@ _HOME = b"zray.refs"
 _INSIDE = re.compile(rb"C\x10(.{%d})\x94\x85\x94R" % OBJECT_ID_BYTES, re.DOTALL)
 """An id as the one argument of what is called there."""
 
+_STOP = ord(".")
 _MODE_MAP = 1
 
 SOME = -1
@@ -51,7 +52,10 @@ def taken_in_batch(payload: bytes, *, is_map: bool) -> list[tuple[int, list[byte
             for place, identity in _named(payload):
                 found.setdefault(place if isinstance(place, int) else SOME, []).append(identity)
         else:
+            names_refs = _HOME in payload
             for item, call in enumerate(unpackb(payload)):
+                if not names_refs and call and call[0] == outcome.PICKLE and call[-1] == _STOP:
+                    continue  # As mostly: a pickle and nothing else.
                 refs = _taken(call)
                 if refs:
                     found[item] = refs

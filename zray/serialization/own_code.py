@@ -5,8 +5,8 @@ What    A value of a class of __main__ would take the whole class along each tim
         sends it anew when something has changed that the class is made of: an attribute, a global
         variable that one of its methods uses, what is in a list of it. class_of() makes the class
         where the value is read, once. function_by_hash() does the same for functions as arguments.
-Never   names a class or function by its hash that is made of what may change unseen, such as an
-        array, or that changes again and again: the GCS forgets no code.
+Never   names a class or function by its hash that is made of what may change unseen, such as a
+        large array, or that changes again and again: the GCS forgets no code.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import dis
 import logging
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from functools import cached_property
 from itertools import chain
@@ -38,7 +38,7 @@ from weakref import WeakSet, WeakValueDictionary
 
 from zray.errors import SerializationError
 
-from . import own_classes, sources
+from . import constants, own_classes, sources
 from .functions import export, load
 
 
@@ -109,6 +109,12 @@ class Parts(NamedTuple):
     parts: list[Part]
     classes: list[Namespace]
     contents: list[Contents]
+    arrays: Sequence[tuple[Any, constants.Snapshot]] = ()
+
+    @property
+    def is_mutable(self) -> bool:
+        """Whether who uses it may change it without replacing any of it."""
+        return bool(self.contents or self.arrays)
 
 
 class _Sent(NamedTuple):
@@ -131,6 +137,8 @@ _by_value: set[CodeType] = set()
 """Of functions that are made of what may change, or have."""
 _classes_by_value: WeakSet[type[Any]] = WeakSet()
 """Those that are made of what may change unseen."""
+_met: WeakSet[type[Any]] = WeakSet()
+"""Those that functions of a module have made, and that have gone by value once."""
 _made: WeakValueDictionary[bytes, Any] = WeakValueDictionary()
 """Classes by the hash of their code, those of this process too."""
 _with_contents: dict[bytes, _Sent] = {}
@@ -181,6 +189,9 @@ Named = tuple[tuple[bytes], bool]
 
 def named(cls: type[Any]) -> Named | None:
     """Return how a class is named, once its code is on its way; None: it goes by value."""
+    if cls.__module__ != "__main__" and cls not in _sent and cls not in _met:
+        _met.add(cls)  # A library may make one for each value.
+        return None
     sent = _on_its_way(cls)
     return None if sent is None else ((sent.identity,), sent.is_plain)
 
@@ -264,7 +275,7 @@ def _arrived(identity: bytes, data: bytes) -> Any:
     if made_of is not None:
         sent = _sent_as(cls, identity, data, made_of)
         _remember(_sent, cls.__code__ if isinstance(cls, FunctionType) else cls, sent)
-        if made_of.contents:
+        if made_of.is_mutable:
             _remember(_with_contents, identity, sent)
     return cls
 
@@ -290,7 +301,7 @@ def _sent_as(cls: type[Any] | FunctionType, identity: bytes, data: bytes, made_o
 
 def is_unchanged(made_of: Parts) -> bool:
     """Looked at for every value of the class, so mostly in C."""
-    parts, classes, contents = made_of
+    parts, classes, contents, arrays = made_of
     for namespace, values in classes:
         if not all(map(is_, namespace.values(), values)):
             return False
@@ -301,6 +312,9 @@ def is_unchanged(made_of: Parts) -> bool:
     for value, held in contents:
         now = tuple(_held_by(value))
         if len(now) != len(held) or not all(map(is_, now, held)):
+            return False
+    for array, snapshot in arrays:
+        if constants.snapshot_of(array) != snapshot:
             return False
     for namespace, name, value in parts:  # noqa: SIM110 - all() takes twice as long.
         if namespace.get(name) is not value:
@@ -329,7 +343,7 @@ class _MayChangeError(Exception):
 
 def _may_change(function: FunctionType, made_of: Parts) -> bool:
     """Whether one call of a function may change the next one's result, where both are one there."""
-    if made_of.contents:
+    if made_of.is_mutable:
         return True
     functions = [function, *(each for _namespace, _name, each in made_of.parts)]
     codes = [each.__code__ for each in functions if isinstance(each, FunctionType)]
@@ -348,7 +362,10 @@ def _writes(code: CodeType, captured: tuple[str, ...]) -> bool:
 
 def _parts_of(cls: type[Any] | FunctionType) -> Parts | None:
     """Return all that a class is made of; None where some of it may change unseen."""
-    made_of = parts, classes, contents = Parts([], [], [])
+    arrays: list[tuple[Any, constants.Snapshot]] = []
+    made_of = Parts([], [], [], arrays)
+    parts, classes, contents = made_of[:3]
+    modules = {"__main__"}
     seen: set[int] = set()
     left: list[Any] = [cls]
     count = 0
@@ -361,6 +378,7 @@ def _parts_of(cls: type[Any] | FunctionType) -> Parts | None:
             if isinstance(value, type):
                 if is_by_name(value):
                     continue
+                modules.add(value.__module__)
                 classes.append((vars(value), tuple(vars(value).values())))
                 left.extend(value.__bases__)
                 left.extend(each for name, each in vars(value).items() if name not in _MADE_ONCE)
@@ -371,8 +389,12 @@ def _parts_of(cls: type[Any] | FunctionType) -> Parts | None:
                     return None
                 contents.append((value, held))
                 left.extend(held)
+            elif (snapshot := constants.snapshot_of(value)) is not None:
+                arrays.append((value, snapshot))
+                if sum(each.nbytes for each, _snapshot in arrays) > constants.ARRAYS_BYTES_MAX:
+                    return None
             else:
-                new = list(_used_by(value))
+                new = list(_used_by(value, modules))
                 parts += new
                 left.extend(each for _namespace, _name, each in new)
     except _MayChangeError:
@@ -410,8 +432,12 @@ def _held_by(value: Any) -> Iterator[Any]:
     return chain((kind,), attributes, attributes.values())
 
 
-def _used_by(value: Any) -> Iterator[Part]:
+def _used_by(value: Any, modules: Collection[str]) -> Iterator[Part]:
     """Yield the global variables that a function uses, and its attributes.
+
+    Args:
+        value: a part of a class.
+        modules: those whose classes go by value, and so their methods with what these use.
 
     Raises _MayChangeError where a value may change unseen.
     """
@@ -419,15 +445,17 @@ def _used_by(value: Any) -> Iterator[Part]:
         value = value.__func__
     if isinstance(value, property):
         for function in (value.fget, value.fset, value.fdel):
-            yield from _used_by(function)
+            yield from _used_by(function, modules)
     elif isinstance(value, cached_property):
-        yield from _used_by(value.func)
+        yield from _used_by(value.func, modules)
     elif _is_fixed(value):
         return
+    elif (wrapped := constants.wrapped_by(value)) is not None:
+        yield from _each_alone((wrapped,))
     elif isinstance(value, (tuple, frozenset)):
         yield from _each_alone(value)
     elif isinstance(value, FunctionType):
-        if value.__globals__.get("__name__") == "__main__":
+        if value.__globals__.get("__name__") in modules:
             yield from variables_of(value)
         # Else it is of a module, such as what dataclasses wraps __repr__ with.
     else:
@@ -464,7 +492,7 @@ def _each_alone(values: Iterable[Any]) -> Iterator[Part]:
 
 def _is_fixed(value: Any) -> bool:
     """Whether a value can't change unseen."""
-    return isinstance(value, (*_ATOMS, *_FIXED)) or is_by_name(value)
+    return isinstance(value, (*_ATOMS, *_FIXED)) or is_by_name(value) or constants.is_one(value)
 
 
 def _names_in(code: CodeType) -> Iterator[str]:

@@ -88,7 +88,8 @@ class _SendingPickler(pickle.Pickler):
             return reducers_of_refs[kind](value, self.refs)
         is_class = isinstance(value, type)
         cls = value if is_class else kind
-        if cls.__module__ == "__main__" and (is_class or kind not in copyreg.dispatch_table):
+        is_own = cls.__module__ == "__main__" or "<locals>" in cls.__qualname__
+        if is_own and (is_class or kind not in copyreg.dispatch_table):
             if cls not in self.classes:
                 self.classes[cls] = own_code.named(cls)
             known = self.classes[cls]

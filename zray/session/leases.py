@@ -116,8 +116,8 @@ class Leases:
         self._apart_next = _APART_MIN
         self._enough = 0
         """So many tasks wait in line before another lease is asked for."""
-        self.took_refs: Callable[[int, int, bytes], None] = lambda _number, _class, _payload: None
-        """Set by the shell: called with a task that takes refs, its class and its arguments."""
+        self.took_refs: Callable[[TaskBatch], None] = lambda _batch: None
+        """Set by the shell: called with tasks that take refs."""
         self._recalled_early: set[ProcessId] = set()
         """Workers of leases that were recalled before we heard that we have them."""
 
@@ -131,7 +131,7 @@ class Leases:
         task_class = batch.task_class
         shape = task_class.shape
         if batch.count > 1:
-            if batch.keep or not self._may_go_together(task_class, batch.count):
+            if not self._may_go_together(task_class, batch.count):
                 return False
             self._are_shared = True
         for lease in self.held.values():
@@ -232,7 +232,6 @@ class Leases:
         shape = task_class.shape
         if (
             not self._may_go_together(task_class, len(task_class.open_calls))
-            or task_class.open_keep
             or task_class.open_inputs
             or self._idle(shape)
             or not any(lease.shape == shape for lease in self.held.values())
@@ -273,8 +272,7 @@ class Leases:
                 run_all(map(called, said, (row, True)))
             return
         if batch.keep:
-            self.took_refs(batch.first, task_class.number, batch.payload)
-        held: list[list[bytes]] = []
+            self.took_refs(batch)
         steps: list[Callable[[], object]] = [
             partial(setattr, batch, "sent", True),
             partial(self.line.pop, batch.first, None),
@@ -283,11 +281,10 @@ class Leases:
         if task_class.number not in lease.introduced:
             spec = task_class.spec
             steps.append(partial(lease.introduced.add, task_class.number))
-        for kept in batch.keep:
-            if isinstance(kept, list):
-                given, told = references.transfer(lease.worker, kept)
-                held += given
-                steps += told
+        # Of objects that call after call takes there are no lists: the worker keeps its holds.
+        refs = [ref for kept in batch.keep if isinstance(kept, list) for ref in kept]
+        held, told = references.transfer(lease.worker, refs)
+        steps += told
         self._outbox.message(
             lease.worker,
             messages.RUN,

@@ -227,7 +227,7 @@ class Tasks:
         parts = [calls]
         if apart:
             parts = [[call] for call in calls]
-        elif by_itself and not keep:
+        elif by_itself and not task_class.open_inputs:
             parts = self.leases.parts(task_class, calls)
         made: dict[int, TaskBatch] = {}
         number = first
@@ -480,7 +480,7 @@ class Tasks:
             found = self.cancelled.pop(number, None)
             if not batch.done[item] and number not in self.batches:
                 single = TaskBatch(
-                    batch.task_class, number, 1, MODE_CALLS, packb([calls[item]]), []
+                    batch.task_class, number, 1, MODE_CALLS, packb([calls[item]]), batch.keep
                 )
                 self.batches[number] = single
                 if found is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+import msgpack
 import pytest
 
 from zray.brokers.disk.overlay import write
@@ -17,6 +18,7 @@ from zray.brokers.gcs.records import code_hash
 from zray.brokers.records.catalog import _FAILURES_SHOWN, Catalog
 from zray.brokers.records.lineage import Written
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
+from zray.protocol import outcome
 
 NODE, DRIVER, ACTOR = b"the-node", b"a-driver", b"a-driver-actor-1"
 DETAILS = {
@@ -65,6 +67,16 @@ def test_a_batch_that_cannot_be_recorded_is_queued_all_the_same(tmp_path, monkey
     assert catalog.statistics()["write_failures"] == 1
     catalog.tasks_submitted(DRIVER.hex(), DRIVER, [[1, 2, 1, 0, 1, 0, 1]], [b"arguments"])
     assert catalog.statistics()["ledger_records"] == 1
+    catalog.close(time.time())
+
+
+@pytest.mark.parametrize("is_alone", [True, False])
+def test_long_arguments_are_kept_where_a_task_may_have_to_run_again(tmp_path, is_alone):
+    catalog, job, row = opened(tmp_path), DRIVER.hex(), [1, 1, 2, 0, 2, 0, 1]
+    payload = msgpack.packb([b"\x80" + bytes(2000) + b".", outcome.holding([ACTOR], b"\x80.")])
+    position = catalog.tasks_submitted(job, DRIVER, [row], [payload], is_alone=is_alone)
+    kept = ["took", DRIVER, row, [[1, [ACTOR]]]] if is_alone else ["tasks", DRIVER, row, payload]
+    assert msgpack.unpackb(catalog.submitted(job, position)) == kept
     catalog.close(time.time())
 
 

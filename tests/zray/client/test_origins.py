@@ -8,10 +8,11 @@ import pytest
 
 from zray.client.execution import Execution, Place
 from zray.client.origins import Origins
-from zray.protocol import messages
+from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id
 from zray.protocol.limits import EVENTS_LINGER_S, ORIGINS_CALLS_MAX, ORIGINS_UNSENT_MAX
 from zray.protocol.packing import packb, unpackb
+from zray.session.batches import MODE_CALLS, TaskBatch, TaskClass
 
 CALLER = b"a-caller"
 
@@ -34,6 +35,11 @@ class Client:
         self.dropped += dropped
 
 
+def batch_of(first: int, *calls: bytes) -> TaskBatch:
+    task_class = TaskClass(2, [], shape=(), returns=1, max_retries=3)
+    return TaskBatch(task_class, first, len(calls), MODE_CALLS, packb(calls), [])
+
+
 @pytest.fixture
 def client() -> Client:
     return Client()
@@ -48,7 +54,7 @@ def test_they_leave_together_half_a_second_after_the_first(
     client: Client, origins: Origins
 ) -> None:
     origins.called(7, (b"actor", "add"), (3, b"another's"))
-    origins.leased(8, 2, packb([b"arguments"]))
+    origins.leased(batch_of(8, b"arguments"))
     assert client.due == [EVENTS_LINGER_S]
     assert not client.sent
     origins.send()
@@ -79,7 +85,17 @@ def test_what_is_too_much_is_left_out_and_counted(client: Client, origins: Origi
         origins.called(number, "C", (1,))
     assert origins.is_crowded()
     for number in range(ORIGINS_UNSENT_MAX):
-        origins.leased(number, 0, b"")
+        origins.leased(batch_of(number, b""))
     origins.send()
     assert len(client.sent) == ORIGINS_UNSENT_MAX
     assert client.dropped == 1 + ORIGINS_CALLS_MAX
+
+
+def test_of_tasks_that_go_to_a_leased_worker_together_each_has_its_own_refs(
+    client: Client, origins: Origins
+) -> None:
+    one, other = (object_id(CALLER, number) for number in (1, 2))
+    calls = [outcome.holding([one], b"\x80."), b"\x80.", outcome.holding([other], b"\x80.")]
+    origins.leased(batch_of(8, *calls))
+    origins.send()
+    assert client.sent == [[8, 2, [one]], [10, 2, [other]]]

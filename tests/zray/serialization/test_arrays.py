@@ -79,3 +79,16 @@ assert "numpy" not in sys.modules
 assert blob.decode({data!r})[0].tolist() == [0, 1, 2]
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+@pytest.mark.parametrize("rows", [4, 2000])
+@pytest.mark.parametrize(
+    "part", [np.transpose, lambda m: m[:, 1], lambda m: m[::-1, :2], lambda m: m.T[1:, ::2]]
+)
+def test_a_part_of_an_array_comes_back_as_numpy_would_have_it(rows: int, part: Any) -> None:
+    array = part(np.arange(rows * 3.0).reshape(rows, 3))
+    encoded, theirs = blob.encode([array]), pickle.loads(pickle.dumps(array, 5))
+    (back,) = blob.decode(blob.to_bytes(encoded))
+    np.testing.assert_array_equal(back, array, strict=True)
+    assert (back.strides, back.flags.writeable) == (theirs.strides, True)
+    assert len(encoded.inband) < 400, "what is large stays outside of the pickle"

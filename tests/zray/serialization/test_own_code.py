@@ -6,15 +6,21 @@ Never   starts a node.
 
 from __future__ import annotations
 
+import functools
+import random
 import subprocess
 import sys
 from collections.abc import Iterator
+from decimal import Decimal
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
+import zray
 from zray.errors import SerializationError
 from zray.serialization import blob, made_anew, own_code, sources
 from zray.serialization.exception_pickler import dump_exception
@@ -311,6 +317,70 @@ def test_a_change_within_a_list_a_dict_or_an_object_is_seen(
     expected = [(1, 1, 1), (2, 1, 1), (2, 2, 1), (2, 2, 2)]
     assert read_elsewhere(lists[::2], keeper, expression) == f"{expected}\n"
     assert read_elsewhere(objects, keeper, "value.read()") == "[2.5, 3.5, 8.5]\n"
+
+
+def test_a_class_with_a_small_array_is_sent_once_and_anew_when_that_has_changed(
+    keeper: Keeper, program: dict[str, Any]
+) -> None:
+    with_list = program["WithList"]
+    with_list.items = np.zeros(4)
+    data = [sent(with_list()), sent(with_list())]
+    assert len(keeper.code) == 1
+    with_list.items[3] = 5
+    data.append(sent(with_list()))
+    added = "(value.items.__iadd__(1), int(value.items.sum()))[1]"
+    assert read_elsewhere(data, keeper, added) == "[4, 4, 9]\n", "nor is what a reader wrote"
+    with_list.items = np.zeros(100_000)
+    sent(with_list())
+    assert len(keeper.code) == 2, "to compare a large one would take as long as to send it"
+
+
+@pytest.mark.parametrize(
+    ("value", "is_sent_once"),
+    [
+        *((each, True) for each in (Path("/a"), Decimal(1), np.float32(1), np.dtype("f4"))),
+        *((each, False) for each in (np.dtype([("a", "f4")]), np.array([None]), random.Random(0))),
+    ],
+    ids=lambda each: type(each).__name__,
+)
+def test_values_of_libraries_that_never_change_keep_no_class_from_being_sent_once(
+    keeper: Keeper, program: dict[str, Any], value: Any, is_sent_once: bool
+) -> None:
+    program["WithList"].items = value
+    sent(program["WithList"]())
+    assert bool(keeper.code) == is_sent_once
+
+
+@pytest.mark.parametrize("wrap", [functools.lru_cache, zray.remote])
+def test_what_a_cached_or_remote_function_of_a_class_uses_is_seen(
+    keeper: Keeper, program: dict[str, Any], wrap: Any
+) -> None:
+    program["WithList"].items = [wrap(program["scale"])]
+    data = []
+    for scale in (2, 2, 3):
+        program["SCALE"] = scale
+        data.append(sent(program["WithList"]()))
+    assert len(keeper.code) == 2
+    assert read_elsewhere(data, keeper, "value.items[0].__wrapped__(1)") == "[2, 2, 3]\n"
+
+
+def test_a_class_that_a_function_of_a_module_has_made_is_sent_once_when_it_comes_again(
+    keeper: Keeper,
+) -> None:
+    rate = 2
+
+    class Local:
+        def read(self):
+            return rate
+
+    data = [sent(Local())]
+    assert not keeper.code
+    data += [sent(Local()), sent(Local())]
+    assert len(keeper.code) == 1
+    rate = 3
+    data.append(sent(Local()))
+    assert read_elsewhere(data, keeper, "value.read()") == "[2, 2, 2, 3]\n"
+    assert type(blob.decode(data[-1])) is Local
 
 
 def test_what_a_reader_adds_to_a_list_of_a_class_is_gone_for_the_next_value(

@@ -276,6 +276,19 @@ def test_quick_tasks_are_divided_among_the_leased_workers_that_are_free(client: 
     assert [run[4] for run in client.sent(messages.RUN)] == [3, 2]
 
 
+def test_quick_tasks_that_take_refs_go_together_and_keep_them_when_they_are_given_back(
+    client: Client,
+) -> None:
+    running, weights = quick(client), object()
+    first, _second, last = (client.tasks.submit(client.plain, b"-", weights) for _ in range(3))
+    client.tasks.close_open()
+    free(client, running)
+    assert [run[3:5] for run in client.sent(messages.RUN)] == [[first, 3]]
+    client.tasks.given_back(WORKER, first, 2, 3)
+    client.arrive(client.tasks.batches[first], 0, ONE, TWO)
+    assert client.tasks.batches[last].keep == [weights], "one hold for all of them"
+
+
 def test_tasks_that_must_not_run_twice_do_not_go_together(client: Client) -> None:
     running = quick(client)
     once = client.declare(retries=0)

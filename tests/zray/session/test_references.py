@@ -260,3 +260,22 @@ def test_who_is_interrupted_as_a_ref_arrives_keeps_no_lock(
         sys.setswitchinterval(interval)
         signal.signal(signal.SIGINT, handler)
         thread.join()
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        lambda references: references.share(7),
+        lambda references: references.left_behind(7, is_awaited=False),
+        lambda references: references.arrived_again(7, STORED),
+    ],
+)
+def test_a_value_does_not_move_to_shared_memory_where_the_node_may_know_another(
+    client: Client, before: Any
+) -> None:
+    moved: list[int] = []
+    client.references.store_private = moved.append
+    client.results.update({7: PLAIN, 8: PLAIN, 9: ERROR})
+    before(client.references)
+    assert [client.references.stored(key) for key in (7, 8, 9)] == [PLAIN, PLAIN, ERROR]
+    assert moved == [8]

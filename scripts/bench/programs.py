@@ -1,0 +1,147 @@
+"""Programs: rollouts, a parameter server, a tree and a line of actors, beside their own work.
+
+What    Each runs as people write it, with steps that compute for a millisecond, and again with
+        steps that return at once: what is left then is zray and the copies.
+Never   measures one kind of call by itself: see variations.py. Has a shuffle: see shuffle.py.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+import zray
+from scripts.bench import measuring
+from scripts.bench.bench_node import NUM_CPUS, Bench, idle_workers
+from scripts.bench.curve import Curve
+
+TITLE = "Programs"
+ABOUT = """What people write with tasks and actors, on two CPUs. Each step computes for 1 ms.
+The ideal is that both CPUs do nothing else, and so it has no time for the program that submits the
+steps, or for moving their arrays."""
+
+STEP_S = 0.001
+STEPS = 600
+UNDER_WAY = 8
+"""Rollouts at a time."""
+LEARNS_AFTER = 16
+"""So many rollouts take the same weights."""
+
+
+def _compute(seconds: float) -> None:
+    """Use so much CPU time: whoever takes the CPU meanwhile makes it last longer."""
+    end = time.thread_time() + seconds
+    while time.thread_time() < end:
+        continue
+
+
+@zray.remote
+def rollout(weights: Any, seconds: float) -> dict[str, Any]:
+    """Return a trajectory of 200 steps."""
+    _compute(seconds)
+    return {"observations": np.full((200, 4), weights[0]), "rewards": np.ones(200)}
+
+
+@zray.remote
+def merge(left: Any, right: Any, seconds: float) -> Any:
+    """Return the sum of two arrays."""
+    _compute(seconds)
+    return left + right
+
+
+@zray.remote
+class Stage:
+    """One of a line, a worker of a parameter server, or that server."""
+
+    def work(self, array: Any, seconds: float) -> Any:
+        """Return another array like this one."""
+        _compute(seconds)
+        return array * 0.5
+
+    def apply(self, *gradients: Any) -> Any:
+        """Return the next weights."""
+        return sum(gradients)
+
+
+def _rollouts(numbers: int, steps: int, seconds: float) -> None:
+    weights: Any = zray.put(np.zeros(numbers))
+    running: list[Any] = [rollout.remote(weights, seconds) for _ in range(UNDER_WAY)]
+    for step in range(steps - UNDER_WAY):
+        (done,), running = zray.wait(running)
+        zray.get(done)
+        if step % LEARNS_AFTER == 0:
+            weights = zray.put(np.full(numbers, float(step)))
+        running.append(rollout.remote(weights, seconds))
+    zray.get(running)
+
+
+def _parameter_server(actors: list[Any], steps: int, seconds: float) -> None:
+    server, *workers = actors
+    weights = zray.put(np.ones(10_000))
+    for _ in range(steps // len(workers)):
+        weights = server.apply.remote(*[each.work.remote(weights, seconds) for each in workers])
+    zray.get(weights)
+
+
+def _tree(steps: int, seconds: float) -> None:
+    level: list[Any] = [zray.put(np.ones(1000))] * (steps + 1)
+    while len(level) > 1:
+        pairs = zip(level[::2], level[1::2], strict=False)
+        level = [merge.remote(*pair, seconds) for pair in pairs] + level[len(level) // 2 * 2 :]
+    zray.get(level)
+
+
+def _line(actors: list[Any], steps: int, seconds: float) -> None:
+    ends = []
+    for _ in range(steps // len(actors)):
+        value = np.ones(1000)
+        for actor in actors:
+            value = actor.work.remote(value, seconds)
+        ends.append(value)
+    zray.get(ends)
+
+
+class Program(NamedTuple):
+    """One of them.
+
+    Args:
+        what: in words.
+        run: takes so many steps of so many seconds.
+    """
+
+    what: str
+    run: Callable[[int, float], None]
+
+
+def _programs() -> Iterator[Program]:
+    stage: Any = Stage.options(num_cpus=0)
+    actors = [stage.remote() for _ in range(1 + NUM_CPUS)]
+    yield Program("rollouts with wait, new weights of 40 kB", partial(_rollouts, 5000))
+    yield Program("the same, of 800 kB", partial(_rollouts, 100_000))
+    yield Program("parameter server, two workers, 80 kB", partial(_parameter_server, actors))
+    yield Program("tree that sums arrays of 8 kB", _tree)
+    yield Program("line of three actors, arrays of 8 kB", partial(_line, actors))
+
+
+def measure(bench: Bench) -> list[Curve]:
+    """Answer the question."""
+    steps = STEPS // 10 if bench.quick else STEPS
+    note = "Ratio: to the ideal. Empty: steps that do not compute. Each is the median of some runs."
+    curve = Curve("programs", "A step of a millisecond", note=note)
+    ideal_us = STEP_S * 1e6 / NUM_CPUS
+    with zray.init("local", num_cpus=NUM_CPUS, log_to_driver=False):
+        measuring.wait_until(lambda: idle_workers() >= NUM_CPUS, "the first workers")
+        for what, run in _programs():
+            each_us, empty_us = (
+                measuring.median_s(partial(run, steps, seconds), budget_s=bench.seconds(1.0))
+                * 1e6
+                / steps
+                for seconds in (STEP_S, 0.0)
+            )
+            costs = {"µs a step": each_us, "ideal µs": ideal_us, "ratio": each_us / ideal_us}
+            curve.add({"what": what}, costs, {"empty µs": empty_us})
+    return [curve]

@@ -1,0 +1,116 @@
+"""Values too small for shared memory and too large to be copied a thousand times; refs in lists.
+
+What    Such a value moves to shared memory when many calls take its ref, and nobody can tell but by
+        what it costs. A small one travels with a ref that lies inside of another value.
+Never   measures: scripts/bench does.
+"""
+
+import numpy as np
+import pytest
+
+import zray
+from tests.cluster.observing import wait_for_empty_store
+from tests.waiting import wait_until
+from zray import current
+from zray.protocol import outcome
+from zray.protocol.limits import ALONG_BYTES_MAX
+
+pytestmark = [
+    pytest.mark.node(object_store_memory=256 << 20),
+    pytest.mark.usefixtures("node", "memory_comes_back"),
+]
+NUMBERS = 5000
+MANY = 50
+
+
+def change(weights, step):
+    weights["layer"] += step  # Its own: the next call sees nothing of this.
+    return float(weights["layer"].sum())
+
+
+changed = zray.remote(change)
+
+
+@zray.remote(num_cpus=0)
+class Learner:
+    def weights(self):
+        return {"layer": np.ones(NUMBERS)}
+
+    def change(self, weights, step):
+        return change(weights, step)
+
+    def first(self, array):
+        return float(array[0])
+
+
+@zray.remote
+def look_into(value):
+    """Return the value of the ref in it, and whether that was here without a wait."""
+    ref = value["ref"] if isinstance(value, dict) else value[0]
+    return ref.done(), zray.get(ref)
+
+
+def is_stored(ref):
+    return current.runtime().results[ref.key][0] == outcome.STORED
+
+
+def rollouts(call, weights):
+    found = zray.get([call(weights, step) for step in range(MANY)], timeout=30)
+    assert found == [NUMBERS * (1.0 + step) for step in range(MANY)]
+    return is_stored(weights)
+
+
+@pytest.mark.parametrize("made_by", ["put", "call"])
+@pytest.mark.parametrize("taken_by", ["tasks", "tasks by name", "an actor"])
+def test_what_many_calls_take_moves_to_shared_memory_and_is_the_same(made_by, taken_by):
+    learner = Learner.remote()
+    call = {
+        "tasks": changed.remote,
+        "tasks by name": lambda weights, step: changed.remote(step=step, weights=weights),
+        "an actor": learner.change.remote,
+    }[taken_by]
+    weights = zray.put({"layer": np.ones(NUMBERS)})
+    if made_by == "call":
+        wait_until(lambda: rollouts(call, learner.weights.remote()))  # They wait for it.
+    wait_until(lambda: rollouts(call, weights))
+    assert rollouts(call, weights)
+    assert zray.get(weights)["layer"].sum() == NUMBERS
+    assert zray.get(look_into.remote([weights]))[1]["layer"].sum() == NUMBERS
+
+
+def test_its_memory_comes_back_with_the_last_ref():
+    weights = zray.put({"layer": np.ones(NUMBERS)})
+    wait_until(lambda: rollouts(changed.remote, weights))
+    refs = [changed.remote(weights, 0) for _ in range(MANY)]
+    weights = None
+    assert zray.get(refs) == [NUMBERS] * MANY
+    wait_for_empty_store()
+
+
+def test_what_others_know_of_stays_as_it_is():
+    weights = zray.put({"layer": np.ones(NUMBERS)})
+    zray.get(look_into.remote([weights]))
+    assert not any(rollouts(changed.remote, weights) for _ in range(3))
+
+
+def test_refs_in_a_value_that_has_moved_are_kept():
+    holder = zray.put({"layer": np.ones(NUMBERS), "ref": zray.put(bytes(100_000))})
+    wait_until(lambda: rollouts(changed.remote, holder))
+    assert zray.get(look_into.remote(holder))[1] == bytes(100_000)
+
+
+@pytest.mark.parametrize("inside", [lambda ref: [ref], lambda ref: {"ref": ref}])
+def test_a_small_value_travels_with_its_ref(inside):
+    small, long = zray.put("small"), zray.put(bytes(ALONG_BYTES_MAX))
+    assert zray.get(look_into.remote(inside(small))) == (True, "small")
+    assert zray.get(look_into.remote(inside(long))) == (False, bytes(ALONG_BYTES_MAX))
+
+
+def test_an_actor_gets_large_arguments_that_wait_behind_each_other_and_lets_them_go():
+    learner = Learner.remote()
+    sent = [zray.put(np.full(20_000, float(number))) for number in range(MANY)]
+    refs = [learner.first.remote(each) for each in sent]
+    zray.cancel(refs.pop())
+    del sent
+    assert zray.get(refs) == [float(number) for number in range(MANY - 1)]
+    wait_for_empty_store()
