@@ -233,9 +233,12 @@ class WorkQueue:
         return rows
 
     def give_back(self, work: TaskRange) -> tuple[int, int]:
-        """Forget what has not begun of a lease holder's range: returns [low, high)."""
+        """Forget what has not begun of a lease holder's range: returns [low, high).
+
+        The first item stays, also while its function is being loaded: its batch has its number.
+        """
         with self.lock:
-            low, high = work.next, work.high
+            low, high = max(work.next, 1), work.high
             work.high = min(low, high)
             return low, high
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.actors.fakes import CALLER, OTHER, task_range
+from tests.actors.fakes import CALLER, OTHER, task_class, task_range
 from zray.actors.host import Host
 from zray.actors.work import ActorCall, ActorEnd, TaskRange, WorkQueue
 from zray.protocol.messages import CALL
@@ -198,3 +198,9 @@ def test_a_waiting_call_is_found_by_its_caller_and_number(queue):
     assert queue.find_call(CALLER, 7) is mine
     assert queue.find_call(OTHER, 7) is theirs
     assert queue.find_call(OTHER, 6) is None
+
+
+def test_the_first_task_of_a_lease_holder_stays_although_it_has_not_begun(queue: WorkQueue) -> None:
+    work = TaskRange(CALLER, task_class(), 1, 3, 0, 3, 0, b"", [], direct=True)
+    assert queue.give_back(work) == (1, 3)
+    assert queue.claim(work, 3) == (0, 1)

@@ -132,3 +132,29 @@ def test_quick_tasks_of_threads_do_not_wait_behind_a_long_one():
         for thread in threads:
             thread.join()
     assert max(waits_s) < LONG_S / 2
+
+
+class SlowToLoad:
+    """As a module that takes long to import is."""
+
+    def __reduce__(self):
+        return time.sleep, (0.1,)
+
+
+def test_tasks_of_threads_that_go_together_to_a_worker_which_has_to_load_them_all_run():
+    """The worker gave all of them back, and the first one was never heard of again."""
+    quick, slow_to_load, found = zray.remote(lambda item: item), SlowToLoad(), []
+
+    def calls(fresh):
+        for item in range(200):
+            zray.get(quick.remote(item))
+        found.append(zray.get([fresh.remote(item) for item in range(3)], timeout=10))
+
+    for number in range(3):
+        fresh = zray.remote(lambda item, _loaded=(slow_to_load, number): item)
+        threads = [threading.Thread(target=calls, args=(fresh,)) for _ in range(8)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+    assert found == [[0, 1, 2]] * 24

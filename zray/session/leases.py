@@ -195,7 +195,10 @@ class Leases:
 
     def _takes_apart(self, shape: Shape, count: int) -> bool:
         """Whether tasks that were submitted together are those of threads that share leases."""
-        if not 1 < count <= _FEW or self._apart:
+        if not 1 < count <= _FEW:
+            return False
+        if self._apart:  # Threads that go on in turn may never submit a single one again.
+            self._apart = max(0, self._apart - count)
             return False
         if self.has(shape):
             return self.line_runs or count <= len(self.threads) + 1

@@ -474,6 +474,8 @@ class Tasks:
         batch = self.batches.get(first)
         if batch is None or batch.target != worker or not low < high <= batch.count:
             return  # The worker has died since.
+        if low < 1:
+            raise RemoteProtocolError("GIVEN_BACK of the first task of a batch")
         calls = msgpack.unpackb(batch.payload)
         for item in range(low, high):
             number = first + item

@@ -430,3 +430,15 @@ def test_threads_that_begin_together_get_a_lease_soon(client: Client) -> None:
     for _ in range(20):
         client.submit()
     assert client.sent(messages.LEASE) == [[client.plain.number]]
+
+
+def test_threads_that_always_submit_together_share_the_lease_again_after_long_tasks(
+    client: Client,
+) -> None:
+    """Only single tasks counted towards the end of the time in which all go to the node."""
+    running, _waiting = in_line(client, 2)
+    client.tasks.leases.look()
+    client.tasks.leases.look()
+    client.arrive(running, 0, ONE)
+    client.tasks.leases.threads = range(7)
+    assert any(client.submit(8).target == WORKER for _ in range(20))
