@@ -70,6 +70,8 @@ if TYPE_CHECKING:
     from .outside import Outside
 
 _TICK_S = 0.01
+_TICKS_APART_S = 0.002
+"""A tick looks for what takes longer than that, and in each wake it would be a sixth of the wake."""
 _SWEEP_S = 0.5
 _BATCH_MESSAGES = 1000
 """Messages handled in one wake: the unix streams get their turn in between."""
@@ -141,6 +143,7 @@ class Node:
         self._ready_by = self.loop.now + _READY_S
         self._join_by = self.loop.now + _JOIN_S
         self._next_sweep = self.loop.now + _SWEEP_S
+        self._next_tick = 0.0
         self._put_off: list[Fork] = []
         """Workers that could not be forked: for the next sweep."""
         self._told_of_forks = float("-inf")
@@ -428,7 +431,8 @@ class Node:
         self.store.settle()
         if self.store.waiting:
             self.store.serve(now)
-        if self.scheduler.needs_tick():
+        if now >= self._next_tick and self.scheduler.needs_tick():
+            self._next_tick = now + _TICKS_APART_S
             self.scheduler.tick(now)
         if self.printed.gathered:
             self.printed.send()

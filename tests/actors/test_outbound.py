@@ -49,10 +49,13 @@ def test_a_stream_of_results_to_another_node_gathers_for_longer_the_longer_it_la
 
 
 def test_results_for_processes_of_this_node_wait_for_longer_where_they_are_many(runtime, outbound):
+    """That have ended together, or were submitted together."""
     runtime.node = node_of(NODE)
-    near, lingered = task_range(client=NODE[:4] + b"call", count=200), []
-    for low, count in ((0, 10), (10, 10), (20, 40), (60, 40), (100, 10)):
-        outbound.results(near, low, count, [ONE] * count, False, 50)
+    lingered = []
+    for batches in ((10,), (10,), (20, 20), (200,), (10,)):
+        for submitted in batches:
+            near, count = task_range(client=NODE[:4] + b"call", count=submitted), min(submitted, 20)
+            outbound.results(near, 0, count, [ONE] * count, False, 50)
         outbound.gather()
         lingered.append(round(outbound.linger_s * 1e6))
     assert lingered == [RESULT_LINGER_US, RESULT_LINGER_US, 600, 1200, RESULT_LINGER_US]
