@@ -22,7 +22,9 @@ from zray.client.runtime import Runtime
 from zray.net.shortages import patiently, start_thread
 from zray.options.table import JOURNALED
 from zray.protocol import messages
+from zray.protocol.ids import node_of
 from zray.protocol.limits import BLOCKED_AFTER_S
+from zray.protocol.packing import unpackb
 from zray.serialization import names_of_main, sources
 from zray.signals.steps import called, run_all
 from zray.store.begun_calls import Notes
@@ -131,6 +133,8 @@ class Host:
                 self._serve_shared(substitute=False)
                 break
             if not items:
+                if values.ahead:
+                    values.let_go_ahead()
                 if unfinished:
                     printing.finish_lines()
                 if stretch.count:
@@ -138,7 +142,7 @@ class Host:
                 if workplace.outbound.unsent or runtime.session.outbox:
                     workplace.outbound.flush()
                     self.tasks.forget_sent()
-                keeps = self.tasks.keeps_items or values.keeps or self.repeatable.has_news
+                keeps = self.tasks.keeps_items or bool(values.kept) or self.repeatable.has_news
                 if keeps and not runtime.wait_for_work(has_work, _ITEMS_IDLE_S):
                     self.repeatable.tell()
                     self.tasks.let_go()
@@ -202,6 +206,7 @@ class Host:
         if start.details["isolation"] == "shared":
             if not self.workplace.shared:
                 self.workplace.shared = True
+                self.workplace.values.let_go_ahead()  # See _accept().
                 self.actors.stretch = None
                 self.queue.items.appendleft(start)  # The loop for shared actors takes it.
                 return
@@ -210,6 +215,7 @@ class Host:
         elif start.details["async"] and not (start.details["groups"] or self.actors.loop):
             # Its loop becomes this worker's main loop, and its __init__ runs on it.
             self.actors.make_loop()
+            self.workplace.values.let_go_ahead()
             self.queue.items.appendleft(start)
             return
         self.actors.start(start)
@@ -355,6 +361,8 @@ class Host:
         kind = message[1]
         if kind == messages.CALL:
             rows, incarnation, now = message[3], message[4], time.monotonic()
+            if payloads and node_of(sender) == self.runtime.node:
+                self._accept(unpackb(payloads[0]))
             if len(rows) == 1:  # As mostly: a comprehension costs as much as the call.
                 self._queue([ActorCall(sender, rows[0], incarnation, now)])
             else:
@@ -365,6 +373,13 @@ class Host:
             self._queue([ActorStart(row) for row in message[3]])
         elif kind == messages.CONSUMED:
             self.workplace.outbound.consumed(sender, message[3], message[4])
+
+    def _accept(self, held: list[list[bytes]]) -> None:
+        """A caller has taken holds for us; they are of use where serve() runs the calls."""
+        workplace = self.workplace
+        workplace.values.accept(held)
+        if workplace.shared or self.actors.loop is not None:
+            workplace.values.let_go_ahead()
 
     def _queue(self, items: list[Any]) -> None:
         """Queue what a message has brought, in one step with its end.

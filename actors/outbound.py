@@ -35,8 +35,8 @@ _APART_MAX = 512
 """A message may have twice as many frames."""
 _STREAM_MIN, _NEAR_STREAM_MIN = 8, 24
 """Results that leave together for another node, and for this one, from which on they are a stream.
-Who keeps fewer tasks under way waits for each of them. Who has submitted as many at a time does not,
-however few of them end together."""
+Who keeps fewer tasks under way waits for each of them. Who has submitted as many at a time does
+not, however few of them end together."""
 
 
 class Outbound:

@@ -74,8 +74,8 @@ class Values:
         """Called where arguments are waited for that are on another node."""
         self.next_calls: Callable[[], Iterable[bytes]] = tuple
         """Returns the arguments of the calls that are to run next, as far as they are here."""
-        self._ahead: dict[bytes, Key] = {}
-        """Objects of those that were asked for with one of a call before them: a reference each."""
+        self.ahead: dict[bytes, Key] = {}
+        """Objects of those that are held before they run: a reference each."""
         self.work: TaskRange | None = None
         """What runs, in a worker that has tasks."""
         self.waited_s = 0.0
@@ -229,8 +229,8 @@ class Values:
                 references.add(key)
             if identity in self.kept:
                 self.kept[identity] = True
-        if identity in self._ahead:
-            runtime.garbage.append(self._ahead.pop(identity))
+        if self.ahead and (ahead := self.ahead.pop(identity, None)) is not None:
+            runtime.garbage.append(ahead)
         if known is None:
             known = self._hold(key, identity)
         try:
@@ -314,8 +314,6 @@ class Values:
         Without this each call with the weights of a policy would ask the node for them anew.
         """
         self._seen.clear()
-        if idle:
-            self.let_go_ahead()
         runtime = self.runtime
         with runtime.lock:
             for identity, was_used in list(self.kept.items()):
@@ -342,9 +340,9 @@ class Values:
                 for other, its_place in others:
                     if its_place is not None:
                         references.fetched(references.key_of(other), its_place)
-                        self._ahead[other] = references.key_of(other)
+                        self.ahead[other] = references.key_of(other)
             if self.work is None:  # Those of tasks may go to other nodes yet: see prefetch.py.
-                runtime.locate(list(self._ahead.values()), Purpose.PREFETCH)
+                runtime.locate(list(self.ahead.values()), Purpose.PREFETCH)
         if place is None:
             raise errors.ObjectLostError(
                 f"object {identity.hex()} is gone: its owner ended while the call was under way"
@@ -369,15 +367,23 @@ class Values:
                         found[other] = None
         return list(found)
 
-    @property
-    def keeps(self) -> bool:
-        """Whether there is something for look_through() to give up."""
-        return bool(self.kept or self._ahead)
+    def accept(self, held: list[list[bytes]]) -> None:
+        """Take over the holds that a caller has taken for a call that is about to run."""
+        runtime = self.runtime
+        with runtime.lock:
+            keys = runtime.session.references.accept(held)
+            for key, (identity, _found) in zip(keys, held, strict=True):
+                if identity in self.ahead:
+                    runtime.garbage.append(key)
+                else:
+                    self.ahead[identity] = key
 
     def let_go_ahead(self) -> None:
         """The calls that were to run next have run, or were taken back."""
-        ahead, self._ahead = self._ahead, {}
-        self.runtime.garbage.extend(ahead.values())
+        for identity in list(self.ahead):
+            key = self.ahead.pop(identity, None)  # Another thread may have had it.
+            if key is not None:
+                self.runtime.garbage.append(key)
 
     def bring(self, filled: dict[Any, Any]) -> list[Key]:
         """Take holds of all in one request, and have those that are elsewhere brought at a time.

@@ -71,7 +71,7 @@ if TYPE_CHECKING:
 
 _TICK_S = 0.01
 _TICKS_APART_S = 0.002
-"""A tick looks for what takes longer than that, and in each wake it would be a sixth of the wake."""
+"""A tick looks for what takes longer than that. In each wake it would be a sixth of the wake."""
 _SWEEP_S = 0.5
 _BATCH_MESSAGES = 1000
 """Messages handled in one wake: the unix streams get their turn in between."""

@@ -179,8 +179,19 @@ def test_what_an_actor_has_asked_for_ahead_is_brought_and_goes_where_its_call_ne
         values.fetch(running, PLACE)
         assert runtime.held() == {behind}
     assert brought == [cancelled, last]
-    assert values.keeps
-    values.look_through(idle=True)
+    values.let_go_ahead()
+    assert not runtime.held()
+
+
+def test_the_node_is_not_asked_for_what_a_caller_has_taken_holds_of(
+    runtime: NodeThatGrants, values: Values
+) -> None:
+    taken, cancelled = ids(2)
+    values.accept([[taken, PLACE], [cancelled, PLACE]])
+    values.accept([[taken, PLACE]])
+    values.fetch(taken, PLACE)
+    assert (runtime.asked, runtime.held()) == ([], {cancelled})
+    values.let_go_ahead()
     assert not runtime.held()
 
 

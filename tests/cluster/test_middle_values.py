@@ -106,6 +106,16 @@ def test_a_small_value_travels_with_its_ref(inside):
     assert zray.get(look_into.remote(inside(long))) == (False, bytes(ALONG_BYTES_MAX))
 
 
+@pytest.mark.parametrize(
+    "options", [{}, {"isolation": "shared"}, {"recovery": "state"}, {"max_concurrency": 2}], ids=str
+)
+def test_an_actor_that_is_called_with_one_large_argument_after_the_other_lets_them_go(options):
+    learner = Learner.options(**options).remote()
+    for number in range(5):
+        assert zray.get(learner.first.remote(np.full(20_000, float(number)))) == number
+    wait_for_empty_store()
+
+
 def test_an_actor_gets_large_arguments_that_wait_behind_each_other_and_lets_them_go():
     learner = Learner.remote()
     sent = [zray.put(np.full(20_000, float(number))) for number in range(MANY)]

@@ -29,12 +29,6 @@ PLAIN, ERROR, LOST = b"\x80plain", b"\x02boom", b"\x02lost"
 
 
 @dataclass
-class Reference:
-    """What transfer() reads of an ObjectRef."""
-
-    key: Key
-
-
 class Client:
     """One process: its references, and how many of each its program has."""
 
@@ -243,7 +237,7 @@ class ReferencesMachine(RuleBasedStateMachine):
         if not client.held:
             return
         key = data.draw(st.sampled_from(sorted(client.held, key=repr)))
-        held, told = client.references.transfer(other.process, [Reference(key)])
+        held, told = client.references.transfer(other.process, [key])
         at_once(*told)
         self.flush(client)
         for theirs in other.references.accept(held):

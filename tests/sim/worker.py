@@ -71,6 +71,8 @@ class SimWorker(SimRuntime):
 
     def __init__(self, world: Any, identity: bytes) -> None:
         self.queue = WorkQueue()
+        self._ahead: list[Any] = []
+        """Holds that callers have taken for calls: given up when there is nothing to do."""
         self.lock = threading.RLock()
         self.node = node_of(identity)  # What leaves asks for it.
         self.unsent: tuple[Any, ...] = ()
@@ -104,6 +106,10 @@ class SimWorker(SimRuntime):
         items: deque[Any] = self.queue.items
         while not self.exiting:
             if not items:
+                if self._ahead:
+                    self.references.garbage.extend(self._ahead)
+                    self._ahead = []
+                    self.flush()
                 if self.outbound.unsent or self.session.outbox:
                     self.flush()
                 if self.place is not None:
@@ -169,6 +175,8 @@ class SimWorker(SimRuntime):
     def worker_message(self, sender: bytes, message: list[Any], payloads: list[bytes]) -> bool:
         kind = message[1]
         if kind == messages.CALL:
+            if payloads:
+                self._ahead += self.references.accept(msgpack.unpackb(payloads[0]))
             self.queue.items.extend(ActorCall(sender, row, message[4]) for row in message[3])
         elif kind == messages.RUN:
             self._on_run(sender, message, payloads)

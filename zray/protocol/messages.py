@@ -114,6 +114,7 @@ CALL = _mail(
     "Calls of actors in this life, in order: [actor, number, method, returns, arguments]. The"
     " method may be packed with options of the call, and with its mark (zray/actors/marks.py). One"
     " that later calls have overtaken ends with the lowest number that may still come.",
+    payload="of a call alone, within a node: [object, outcome] of what TRANSFER has named",
 )
 REPLIES = _mail(
     7,
@@ -372,8 +373,7 @@ TRANSFER = _call(
     "TRANSFER",
     "client",
     {"process": is_process, "objects": is_objects},
-    "The process holds one more unit of each, as if it had sent HOLD: arguments of a task"
-    " that is about to go to it.",
+    "The process holds one more unit of each, as by HOLD: arguments that are about to go to it.",
 )
 RELEASE = _call(
     55,

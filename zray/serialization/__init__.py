@@ -12,6 +12,7 @@ What    collector.py (which ObjectRefs a value contains), blob.py (the one byte 
         functions.py (code by content hash), import_folders.py (that it needs and nobody knows),
         sources.py (the text that code was made from), own_classes.py (classes that come back),
         own_code.py (those of the program, sent once), own_values.py (their values),
+        constants.py (what their code reads and is cheaply compared),
         made_anew.py (functions that a program makes for each call),
         inspect.py (which member of a value cannot be pickled), unreadable.py (or not be rebuilt),
         list_items.py (the items of a list, where one of them can't).

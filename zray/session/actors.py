@@ -12,19 +12,28 @@ Never   decides whether an actor restarts: the node does.
 from collections import deque
 from typing import Any
 
-from zray.protocol import messages
-from zray.protocol.ids import NODE_PREFIX_BYTES, TASK_NUMBER_MAX, ActorId, ProcessId, return_number
+from zray.protocol import messages, outcome
+from zray.protocol.ids import (
+    NODE_PREFIX_BYTES,
+    TASK_NUMBER_MAX,
+    ActorId,
+    ProcessId,
+    is_guest,
+    node_of,
+    return_number,
+)
 from zray.protocol.limits import CALLS_BYTES_MAX, CALLS_MAX, PROTOCOL_VERSION
 from zray.protocol.method_names import group_of
 from zray.protocol.packing import packb
 from zray.signals.steps import at_once, called, run_all
 
 from .outbox import Outbox
-from .references import References
+from .references import Key, References
 
 CALLS_TOGETHER, CALLS_TOGETHER_FAR = 64, 256
 """In a stream of calls, one message for so many. To another node each wakes six threads."""
 _ALL = slice(None)
+_WITH_OBJECTS = bytes([outcome.ARGUMENTS])
 NOTHING_LOST = -1
 """In place of the last call that had begun: the next life knows what came of each."""
 PENDING, ALIVE, RESTARTING, DEAD = "PENDING", "ALIVE", "RESTARTING", "DEAD"
@@ -83,6 +92,7 @@ class ActorRoute:
         "restarts",
         "state",
         "together",
+        "transferred",
         "unready",
         "watched",
     )
@@ -119,6 +129,8 @@ class ActorRoute:
         """The highest call that has left while lower ones waited."""
         self.together = CALLS_TOGETHER
         """So many leave at once, although more may follow."""
+        self.transferred: list[bytes] = []
+        """The large arguments of the last call that had some, and left alone."""
         self.watched = False
         self.resent = False
         """Calls of a dead incarnation wait to be sent again: a late reply may still end them."""
@@ -303,7 +315,8 @@ class ActorCalls:
             calls = route.outgoing
             if route.process is not None and calls:
                 route.resent = False
-                if route.pending_bytes <= CALLS_BYTES_MAX and len(calls) <= CALLS_MAX:
+                is_short = route.pending_bytes <= CALLS_BYTES_MAX and len(calls) <= CALLS_MAX
+                if is_short and (len(calls) > 1 or calls[0][4][:1] != _WITH_OBJECTS):
                     fields = (PROTOCOL_VERSION, messages.CALL, 0, calls, route.incarnation)
                     row = (route.process, packb(fields), ())
                     # Outbox.message() and at_once() spelled out: this is in the way of each call.
@@ -332,6 +345,12 @@ class ActorCalls:
     ) -> None:
         """Send the calls of these routes in messages of a bounded size, and forget them there."""
         sent = [route.outgoing.clear for route in routes]
+        if len(calls) == 1 and (keys := self._to_transfer(worker, routes[0], calls[0][4])):
+            held, told = self.references.transfer(worker, keys)
+            fields, holds = (calls, incarnation), (packb(held),)
+            then = [*told, *sent]
+            self.outbox.message(worker, messages.CALL, *fields, payloads=holds, then=then)
+            return
         nbytes = sum(route.pending_bytes for route in routes)
         if nbytes <= CALLS_BYTES_MAX and len(calls) <= CALLS_MAX:
             self.outbox.message(worker, messages.CALL, calls, incarnation, then=sent)
@@ -348,6 +367,24 @@ class ActorCalls:
         if message:
             self.outbox.message(worker, messages.CALL, message, incarnation)
         at_once(*sent)
+
+    def _to_transfer(self, worker: ProcessId, route: ActorRoute, arguments: bytes) -> list[Key]:
+        """Return the large arguments of a call that leaves alone, for which we take the holds.
+
+        Its worker would ask the node for them, and wait. Of calls that follow each other it asks
+        for all at once, and it keeps what the call before has had too.
+        """
+        if (
+            arguments[:1] != _WITH_OBJECTS
+            or not route.has_order
+            or node_of(worker) != self.references.node
+            or is_guest(worker)  # A program that serves objects takes none.
+        ):
+            return []
+        filled = outcome.arguments_parts(arguments)[1].values()
+        large = [identity for identity, found, *_part in filled if found[0] == outcome.STORED]
+        before, route.transferred = route.transferred, large
+        return [self.references.key_of(identity) for identity in large if identity not in before]
 
     def replied(self, numbers: list[int], outcomes: list[bytes], special: bool) -> None:
         """REPLIES: outcomes by object number."""

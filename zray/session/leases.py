@@ -285,8 +285,8 @@ class Leases:
             spec = task_class.spec
             steps.append(partial(lease.introduced.add, task_class.number))
         # Of objects that call after call takes there are no lists: the worker keeps its holds.
-        refs = [ref for kept in batch.keep if isinstance(kept, list) for ref in kept]
-        held, told = references.transfer(lease.worker, refs)
+        refs: list[Any] = [ref for kept in batch.keep if isinstance(kept, list) for ref in kept]
+        held, told = references.transfer(lease.worker, [ref.key for ref in refs])
         steps += told
         self._outbox.message(
             lease.worker,

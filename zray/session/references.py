@@ -261,18 +261,17 @@ class References:
         self.outbox.call(messages.RELEASE, releases, voided, then=said)
 
     def transfer(
-        self, process: ProcessId, keep: Iterable[object]
+        self, process: ProcessId, keys: Iterable[Key]
     ) -> tuple[list[list[bytes]], list[Callable[[], object]]]:
-        """Take holds for a process that is about to be sent these references' values.
+        """Take holds for a process that is about to be sent the values of these objects.
 
         Returns [object id, outcome] of each that lies in shared memory: it need not ask for those.
         And what is to happen in the step that sends them: the node is told so once.
         """
         held: dict[bytes, bytes] = {}
-        for ref in keep:
-            key: Key | None = getattr(ref, "key", None)
-            found = None if key is None else self.results.get(key)
-            if key is not None and found is not None and found[0] == outcome.STORED:
+        for key in keys:
+            found = self.results.get(key)
+            if found is not None and found[0] == outcome.STORED:
                 self.share(key)
                 held[self.id_of(key)] = found
         if not held:

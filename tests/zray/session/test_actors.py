@@ -22,9 +22,12 @@ from hypothesis.stateful import (
     rule,
 )
 
+from tests.outbox import sent
 from zray.actors.instance import LateCalls
 from zray.protocol import frames, messages, outcome
+from zray.protocol.ids import guest_id, node_of, worker_id
 from zray.protocol.limits import CALLS_BYTES_MAX, CALLS_MAX
+from zray.protocol.packing import unpackb
 from zray.session.actors import DEAD, ActorCall, ActorCalls, ActorRoute
 from zray.session.outbox import Outbox
 from zray.session.references import Key, References
@@ -592,3 +595,37 @@ class CallsMachine(RuleBasedStateMachine):
 
 TestCallsMachine = CallsMachine.TestCase
 TestCallsMachine.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
+
+
+@pytest.mark.parametrize(
+    ("worker", "calls", "transfers"),
+    [
+        (worker_id(NODE, 1), [[1], [2], [2], [1]], [[1], [2], [], [1]]),
+        (worker_id(NODE, 1), [[1, 2]], [[]]),
+        (worker_id(b"another-", 1), [[1]], [[]]),
+        (guest_id(NODE, b"gues"), [[1]], [[]]),
+    ],
+    ids=["alone", "together", "another node", "a program"],
+)
+def test_a_call_that_leaves_alone_brings_the_holds_of_its_large_arguments(
+    client: Client, worker: bytes, calls: list[list[int]], transfers: list[list[int]]
+) -> None:
+    references = client.references
+    references.node, place = node_of(NODE), outcome.stored(0, 100_000)
+    client.results.update({1: place, 2: place})
+    references.registered.update(client.results)
+    client.lives(worker)
+    for together, wanted in zip(calls, transfers, strict=True):
+        for key in together:
+            arguments = outcome.arguments(b"", {"": (references.id_of(key), place)})
+            client.next_number += 1
+            client.calls.call(
+                client.route, ActorCall(client.next_number, "m", 1, arguments, None, 0)
+            )
+        client.calls.flush()
+        ((_worker, _header, payloads),) = client.outbox.messages
+        identities = [references.id_of(key) for key in wanted]
+        assert [row for each in payloads for row in unpackb(each)] == [
+            [identity, place] for identity in identities
+        ]
+        assert sent(client.outbox, messages.TRANSFER) == [[worker, identities]] * len(wanted)
