@@ -41,6 +41,8 @@ MISSED = 1.5
 NODES = 3
 WEIGHTS = 100_000
 """Numbers of eight bytes: the policy of a rollout."""
+SMALL_WEIGHTS = 5000
+SCALE = np.ones(4)
 
 
 @dataclasses.dataclass
@@ -73,6 +75,12 @@ def third(_first: Any, _second: Any, value: Any) -> Any:
 def apply(function: Any, value: Any) -> Any:
     """Call a function."""
     return function(value)
+
+
+@zray.remote
+def look_inside(refs: list[Any]) -> Any:
+    """Return the value of a ref in a list."""
+    return zray.get(refs[0])
 
 
 @zray.remote
@@ -148,7 +156,18 @@ class Settings:
     sizes: list[int] = dataclasses.field(default_factory=lambda: [64, 64])
 
 
-for _cls in (Step, Settings, RefusedError):
+@dataclasses.dataclass
+class Reading:
+    """Of a class whose method uses an array of the program."""
+
+    value: float
+
+    def scaled(self) -> Any:
+        """Return it in the units of the program."""
+        return SCALE * self.value
+
+
+for _cls in (Step, Settings, Reading, RefusedError):
     # Where programs have theirs: no worker can import them, nor their methods.
     for _own in (_cls, *filter(inspect.isfunction, vars(_cls).values())):
         _own.__module__ = "__main__"
@@ -234,11 +253,39 @@ def _threads(count: int) -> None:
         thread.join()
 
 
+def _with_refs(weights: Any) -> Iterator[Variation]:
+    """Yield the tasks that take objects."""
+    others: Any = zray.put(np.ones(WEIGHTS))
+    layers: Any = zray.put({layer: np.ones(WEIGHTS // 4) for layer in "abcd"})
+    middle: Any = zray.put(np.ones(SMALL_WEIGHTS))
+    small: Any = zray.put(1)
+    both = (weights, others)
+    yield Variation("ref to a small value", 2.5, _all(lambda i: second.remote(small, i)))
+    yield Variation("ref to 40 kB", 2.5, _all(lambda i: second.remote(middle, i)))
+    yield Variation(
+        "rollout with shared weights (a ref to 800 kB)",
+        2.5,
+        _all(lambda i: second.remote(weights, i)),
+    )
+    yield Variation("ref to a dict of four arrays", 4.0, _all(lambda i: second.remote(layers, i)))
+    yield Variation("ref by name", 3.5, _all(lambda i: same.remote(i, weights=weights)))
+    yield Variation("ref beside a dict", 4.0, _all(lambda i: third.remote(weights, {"a": i}, i)))
+    yield Variation("two refs to 800 kB", 3.5, _all(lambda i: third.remote(weights, others, i)))
+    yield Variation("one of two refs, in turn", 2.5, _all(lambda i: second.remote(both[i % 2], i)))
+    yield Variation("result of another task", 4.0, _all(lambda i: same.remote(same.remote(i))))
+    yield Variation("ref in a list", 3.0, _all(lambda i: second.remote([weights], i)))
+    yield Variation(
+        "put(), in a list, and get() in the task",
+        8.0,
+        _all(lambda i: look_inside.remote([zray.put(i)])),
+        0.25,
+    )
+
+
 def _variations() -> Iterator[Variation]:
     """Yield all of them, the refs and actors they need alive as long."""
     weights: Any = zray.put(np.ones(WEIGHTS))
-    others: Any = zray.put(np.ones(WEIGHTS))
-    small: Any = zray.put(1)
+    middle: Any = zray.put(np.ones(SMALL_WEIGHTS))
     actor: Any = Same.remote()
     zray.get(actor.call.remote())
     yield Variation("keyword argument", 1.5, _all(lambda i: same.remote(value=i)))
@@ -246,20 +293,14 @@ def _variations() -> Iterator[Variation]:
     yield Variation(
         "dataclass with a list, made by its factory", 4.0, _all(lambda _: drop.remote(Settings()))
     )
-    yield Variation("ref to a small value", 2.5, _all(lambda i: second.remote(small, i)))
-    yield Variation(
-        "rollout with shared weights (a ref to 800 kB)",
-        3.0,
-        _all(lambda i: second.remote(weights, i)),
-    )
-    yield Variation("two refs to 800 kB", 3.5, _all(lambda i: third.remote(weights, others, i)))
+    yield Variation("one whose class uses an array", 4.0, _all(lambda i: drop.remote(Reading(i))))
+    yield Variation("dict", 2.0, _all(lambda i: drop.remote({"seed": i, "rate": 0.1})))
+    yield from _with_refs(weights)
     yield Variation("lambda", 3.5, _all(lambda i: apply.remote(lambda x: x + 1, i)))
     yield Variation("closure", 4.0, _all(lambda i: apply.remote(lambda x: x + i, i)))
     yield Variation(
         "task of a function made for it", 5.0, _all(lambda i: zray.remote(lambda: i).remote())
     )
-    yield Variation("result of another task", 4.0, _all(lambda i: same.remote(same.remote(i))))
-    yield Variation("ref in a list", 3.0, _all(lambda i: second.remote([weights], i)))
     yield Variation("array of 1 kB", 2.5, _all(lambda _: drop.remote(np.zeros(128))))
     yield Variation("array of 40 kB", 7.0, _all(lambda _: drop.remote(np.zeros(5000))), 0.25)
     yield Variation("bytes of 40 kB", 7.0, _all(lambda _: drop.remote(bytes(40_000))), 0.25)
@@ -278,6 +319,12 @@ def _variations() -> Iterator[Variation]:
             f"options({name}={value})", 2.0, _all(lambda i, o=option: same.options(**o).remote(i))
         )
     yield Variation("actor call", 1.5, _all(actor.call.remote))
+    yield Variation(
+        "actor call with options", 2.0, _all(lambda i: actor.call.options(num_returns=1).remote(i))
+    )
+    yield Variation(
+        "actor call with a ref to 40 kB", 3.0, _all(lambda i: actor.second.remote(middle, i))
+    )
     yield Variation(
         "actor call with a ref to 800 kB", 3.0, _all(lambda i: actor.second.remote(weights, i))
     )
