@@ -6,6 +6,8 @@ Never   sleeps.
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -35,6 +37,18 @@ def on(thing: Any, node: TestNode) -> Any:
     return thing.options(scheduling_strategy=strategy)
 
 
+@contextmanager
+def full(node: TestNode) -> Generator[None]:
+    """Keep a node's one CPU: else it takes what is meant for another one that is slow to begin."""
+    there = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
+    keeper = Keeper.options(num_cpus=1, scheduling_strategy=there).remote()
+    zray.get(keeper.__ray_ready__.remote(), timeout=20)
+    yield
+    # A result may be here before the node knows. It would try that task again, and not count it.
+    wait_until(lambda: not asked(node, "tasks"), what="the node to hear that all have ended")
+    zray.kill(keeper)
+
+
 def made_again(node: TestNode) -> int:
     """Return how many tasks a node had run again for what was lost."""
     return int(asked(node, "status")["object_counts"]["made_again"])
@@ -48,8 +62,9 @@ def large(node: TestNode) -> int:
 def test_a_result_is_made_again_when_its_node_is_killed(cluster: Cluster) -> None:
     first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
-        ref = on(filled, victim).remote(7)
-        zray.wait([ref], timeout=20, fetch_local=False)
+        with full(first):
+            ref = on(filled, victim).remote(7)
+            zray.wait([ref], timeout=20, fetch_local=False)
         cluster.kill_node(victim)
         value = zray.get(ref, timeout=20)
         assert value.nbytes == MB
@@ -63,10 +78,11 @@ def test_inputs_that_are_gone_are_made_first(cluster: Cluster) -> None:
     """Of a chain the last result is held alone, and all of it was on the node that dies."""
     first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
-        ref = on(filled, victim).remote(1)
-        for _ in range(5):
-            ref = on(added, victim).remote(ref, 2)
-        zray.wait([ref], timeout=20, fetch_local=False)
+        with full(first):
+            ref = on(filled, victim).remote(1)
+            for _ in range(5):
+                ref = on(added, victim).remote(ref, 2)
+            zray.wait([ref], timeout=20, fetch_local=False)
         cluster.kill_node(victim)
         assert set(zray.get(ref, timeout=20).tolist()) == {11}
         wait_until(lambda: made_again(first) == 6)
@@ -86,9 +102,10 @@ def test_inputs_that_were_dropped_are_there_when_a_task_runs_again(cluster: Clus
         assert zray.get(leased, timeout=20)[0] == 2
         inner = [filled.remote(4), zray.put(np.full(3, 8, dtype=np.uint8))]
         zray.wait(inner, num_returns=2, timeout=20)
-        refs = [on(added, victim).remote(put, 10), on(added, victim).remote(leased, 20)]
-        refs.append(on(summed, victim).remote(inner))
-        zray.wait(refs, num_returns=3, timeout=20, fetch_local=False)
+        with full(first):
+            refs = [on(added, victim).remote(put, 10), on(added, victim).remote(leased, 20)]
+            refs.append(on(summed, victim).remote(inner))
+            zray.wait(refs, num_returns=3, timeout=20, fetch_local=False)
         del put, leased, inner
         cluster.kill_node(victim)
         # What a dead node held counts a moment longer: then the put value and three lost ones.
@@ -111,33 +128,34 @@ def several(count: int) -> Any:
 def test_maps_generators_and_several_returns_are_made_again(cluster: Cluster) -> None:
     first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
-        items = on(filled, victim).map(range(5))
-        kept = [items[1], items[4]]
-        one, other = on(pair, victim).remote(10)
-        made = list(on(several, victim).remote(4))
-        zray.wait([*kept, one, other], num_returns=4, timeout=20, fetch_local=False)
+        with full(first):
+            items = on(filled, victim).map(range(5))
+            kept = [items[1], items[4]]
+            one, other = on(pair, victim).remote(10)
+            made = list(on(several, victim).remote(4))
+            zray.wait([*kept, one, other], num_returns=4, timeout=20, fetch_local=False)
         del items, one
         cluster.kill_node(victim)
         assert [int(zray.get(ref, timeout=20)[-1]) for ref in kept] == [1, 4]
         assert int(zray.get(other, timeout=20)[-1]) == 11
         assert [int(zray.get(ref, timeout=20)[-1]) for ref in made] == [0, 1, 2, 3]
-        # A result is here before its node has counted the run. On a busy machine some had not run
-        # on the node that they were meant for, and were not lost.
+        # A result is here before its node has counted the run.
         wait_until(lambda: made_again(first) >= 1)
         assert made_again(first) <= 4, "what nobody refers to is not made"
 
 
 def test_what_can_not_be_made_again_says_why(cluster: Cluster) -> None:
-    _first, victim = (
+    first, victim = (
         cluster.add_node(num_cpus=1),
         cluster.add_node(num_cpus=1, resources={"far": 1}),
     )
     with zray.init(cluster.address):
-        once = on(filled, victim).options(max_retries=0).remote(1)
-        bound = filled.options(resources={"far": 0.1}).remote(1)
-        keeper = on(Keeper, victim).remote()
-        called = keeper.make.remote()
-        zray.wait([once, bound, called], num_returns=3, timeout=20, fetch_local=False)
+        with full(first):
+            once = on(filled, victim).options(max_retries=0).remote(1)
+            bound = filled.options(resources={"far": 0.1}).remote(1)
+            keeper = on(Keeper, victim).remote()
+            called = keeper.make.remote()
+            zray.wait([once, bound, called], num_returns=3, timeout=20, fetch_local=False)
         cluster.kill_node(victim)
         for ref, reason in ((once, "max_retries"), (bound, "no node"), (called, "actor")):
             with pytest.raises(errors.ObjectLostError, match=reason):

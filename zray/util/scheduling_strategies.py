@@ -22,8 +22,9 @@ class NodeAffinitySchedulingStrategy:
 
     Args:
         node_id: as ``zray.get_runtime_context().get_node_id()`` and ``zray.nodes()`` say it.
-        soft: another node will do where that one is gone. Otherwise the task or actor fails with
-            TaskUnschedulableError or ActorUnschedulableError.
+        soft: another node will do where that one is gone, or has had no worker for it for a quarter
+            of a second. Otherwise the task or actor fails with TaskUnschedulableError or
+            ActorUnschedulableError when the node is gone.
 
     Raises OptionError where node_id is not the id of a node.
     """
