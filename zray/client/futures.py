@@ -13,7 +13,6 @@ import contextlib
 import queue
 import threading
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from zray import errors
@@ -36,8 +35,10 @@ class RefFuture(concurrent.futures.Future[T]):
 
     _unheard: Ref | None = None
     """Of an error: until somebody looks at it, it counts as one that nobody asked for."""
-    _send: Callable[[], None] | None = None
-    """Sends what is awaited, where that gathers."""
+    _awaited: Ref | None = None
+    """Until it is settled. Closures in its place would be a third of what the collector visits."""
+    _unsent: Gets | None = None
+    """Who is to send what is awaited, where that gathers."""
     _calls_back = False
 
     def result(self, timeout: float | None = None) -> T:
@@ -77,9 +78,20 @@ class RefFuture(concurrent.futures.Future[T]):
             self.set_result(value)
 
     def _send_now(self) -> None:
-        send, self._send = self._send, None
-        if send is not None and not self.done():
-            send()
+        client, self._unsent = self._unsent, None
+        if client is not None and not self.done():
+            client.send_unsent()
+
+    def _arrived(self) -> None:
+        """Unpickling runs user code, which must not run in the background thread."""
+        _thread.do(self._settle_awaited)
+
+    def _settle_awaited(self) -> Gets | None:
+        ref, self._awaited = self._awaited, None
+        if ref is None:
+            return None
+        self.settle(ref)
+        return ref.client if self._calls_back else None
 
     def _hear(self) -> None:
         ref, self._unheard = self._unheard, None
@@ -141,16 +153,11 @@ def future_of(ref: Ref) -> RefFuture[Any]:
         return _future_in_turns(ref, loop)
     future: RefFuture[Any] = RefFuture()
     future.set_running_or_notify_cancel()
-
-    def settle() -> Gets | None:
-        future.settle(ref)
-        return ref.client if future._calls_back else None
-
-    # Unpickling runs user code, which must not run in the background thread.
-    if ref.client.when_ready(ref.key, partial(_thread.do, settle), send_soon=_send_soon):
-        future.settle(ref)
+    future._awaited = ref
+    if ref.client.when_ready(ref.key, future._arrived, send_soon=_send_soon):
+        future._settle_awaited()
     else:
-        future._send = ref.client.send_unsent
+        future._unsent = ref.client
     return future
 
 
