@@ -79,6 +79,8 @@ class Lender:
 
     def awaits(self) -> None:
         """Something is awaited from now on (any thread)."""
+        # A look may have found it idle between two tasks, when there was nothing to lend.
+        self.resumes()
         if self._wanted.is_set():
             return
         self._wanted.set()

@@ -48,6 +48,16 @@ def test_a_wait_is_told_once_and_its_end_at_once():
     assert not lender.is_idle, "nothing is awaited"
 
 
+def test_a_wait_that_follows_another_one_at_once_is_told_too():
+    awaited, told = [True], []
+    lender = Lender(lambda: bool(awaited), lambda: told.append(lender.is_idle))
+    lender.awaits()
+    wait_until(lambda: told == [True])
+    lender.awaits()
+    wait_until(lambda: told[:3] == [True, False, True])
+    awaited.clear()
+
+
 def test_computing_shows_in_the_demand():
     began, end = demand_s(), time.process_time() + 0.05
     while time.process_time() < end:

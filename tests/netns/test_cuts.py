@@ -147,6 +147,7 @@ def test_a_node_cut_off_is_dead_in_three_seconds_and_comes_back_as_another_one(
     assert zray.get(restarts.add.remote(), timeout=20) == 1
     node, pid = zray.get(restarts.where.remote(), timeout=20)
     assert node != old
+    wait_until(lambda: (tmp_path / f"{pid}.ticks").exists() and ticks(tmp_path, pid), 20)
     assert max(ticks(tmp_path, old_pid)) < min(ticks(tmp_path, pid)), "two copies of an actor"
     (tmp_path / "go").touch()
     assert zray.get(again, timeout=20) != old

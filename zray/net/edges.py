@@ -469,7 +469,7 @@ class Edges:
         lock, sending = self._lock, self._sending
         lock.acquire()
         try:
-            if sending or self.kept:
+            if sending or (self.kept and edge.descriptor in self.kept):
                 self._send_behind(edge, data, then)
                 return True
             taken: list[int] = []
@@ -504,13 +504,10 @@ class Edges:
 
     def _send_behind(self, edge: Edge, data: bytes, then: Callable[[int], object]) -> None:
         """Send while something has not left: it may be what a finalizer has interrupted."""
+        if edge.descriptor not in self.kept:
+            self._keep(edge)  # First: nobody pushes an edge that is not kept.
         at_once(partial(edge.outflow.pieces.append, (data, [])), partial(then, 0))
-        if edge.descriptor in self.kept:
-            self.kept[edge.descriptor] += len(data)
-        elif self._sending:
-            self._keep(edge)
-        else:
-            self._push(edge)
+        self.kept[edge.descriptor] = self.kept.get(edge.descriptor, 0) + len(data)
 
     def _go_on_sending(self) -> None:
         """What was being sent goes on as the first that its edge has to send."""

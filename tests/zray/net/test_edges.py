@@ -27,6 +27,7 @@ from zray.net.edge import Deliver, Edge
 from zray.net.edges import Edges
 from zray.net.endpoints import EDGE_SUFFIX
 from zray.net.mailbox import Message
+from zray.net.outflow import Outflow
 from zray.protocol import frames, messages
 from zray.protocol.envelopes import seal
 from zray.protocol.ids import node_id, process_id
@@ -540,6 +541,23 @@ def test_what_a_peer_does_not_read_is_counted_until_it_does(ends: Ends) -> None:
     for _ in range(8):
         assert arrives(two, one) == (ONE, b"header", [payload])
     assert (one.backlog_bytes, one.stuck) == (0, 0)
+
+
+def test_a_message_that_is_cut_off_leaves_while_another_peer_does_not_read(
+    ends: Ends, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, two, three = ends(ONE), ends(TWO), ends(THREE)
+    one.connect(TWO, two.endpoint)
+    one.connect(THREE, three.endpoint)
+    one.send(TWO, b"header", [bytes(8 << 20)])
+
+    def cut_off(_outflow: Outflow) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, contextlib.suppress(KeyboardInterrupt):
+        patch.setattr(Outflow, "push", cut_off)
+        one.send(THREE, b"first")
+    assert arrives(three, one) == (ONE, b"first", [])
 
 
 def test_the_results_of_some_tasks_leave_though_nobody_reads_yet(ends: Ends) -> None:
