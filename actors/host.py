@@ -142,6 +142,9 @@ class Host:
                 if workplace.outbound.unsent or runtime.session.outbox:
                     workplace.outbound.flush()
                     self.tasks.forget_sent()
+                if values.has_more:  # Who is never idle for long would keep all there ever were.
+                    values.look_through()
+                    runtime.flush()
                 keeps = self.tasks.keeps_items or bool(values.kept) or self.repeatable.has_news
                 if keeps and not runtime.wait_for_work(has_work, _ITEMS_IDLE_S):
                     self.repeatable.tell()

@@ -177,7 +177,8 @@ class Outbound:
                 else:
                     is_apart = len(values) > 1 and _are_apart(values, work.client, node)
                     payloads = tuple(values) if is_apart else (pack_bytes(values),)
-                    yield packed(work.client, messages.RESULTS, *fields, special, payloads=payloads)
+                    said = (*fields, special, busy_us)
+                    yield packed(work.client, messages.RESULTS, *said, payloads=payloads)
                 if not work.direct:
                     report: list[Any] = [work.client, work.first, low, low + count, busy_us]
                     if special or work.used is not None:
@@ -212,6 +213,7 @@ class Outbound:
                 item,
                 1,
                 True,
+                0,
                 payloads=(packb(found),),
             )
         self.runtime.flush()

@@ -42,6 +42,7 @@ _dumps = pickle.dumps
 _PICKLE, _STORED = outcome.PICKLE, outcome.STORED
 _IN_MEMORY = (outcome.STORED, outcome.ELSEWHERE)
 _AHEAD_BYTES_MAX = 4 << 20
+_SEEN_MAX = 4096
 _REFS_KEPT_MAX = 16
 """A call with more refs inside of its arguments is one that gathers: the next one has others."""
 _LOCKED = (
@@ -93,6 +94,8 @@ class Values:
         """One of those that are kept, from which the last calls have had their arguments."""
         self.kept: dict[bytes, bool] = {}
         """Objects held from one call to the next; whether one was used since look_through()."""
+        self.has_more = False
+        """One more is kept since then. It may have taken another's place, as new weights do."""
 
     def load_arguments(
         self, data: bytes, writable: bool = False
@@ -280,14 +283,21 @@ class Values:
 
     def _keep(self, identity: bytes) -> bool:
         """Whether the hold of an object stays for the next call: it has come before."""
-        if identity not in self._seen:
-            self._seen[identity] = None
+        if not self._came_before(identity):
             return False
         with self.runtime.lock:
             if identity in self.kept:
                 return False  # It has one already.
-            self.kept[identity] = True
+            self.kept[identity] = self.has_more = True
             return True
+
+    def _came_before(self, identity: bytes) -> bool:
+        if identity in self._seen:
+            return True
+        if len(self._seen) >= _SEEN_MAX:
+            self._seen.clear()
+        self._seen[identity] = None
+        return False
 
     def _keep_refs(self, contained: list[bytes]) -> None:
         """Keep what refs inside of arguments are of, where it has come before.
@@ -299,14 +309,12 @@ class Values:
         for identity in contained:
             if identity in self.kept:
                 self.kept[identity] = True
-            elif identity not in self._seen:
-                self._seen[identity] = None
-            else:
+            elif self._came_before(identity):
                 with runtime.lock:
                     key = references.key_of(identity)
                     if references.is_shared(key):
                         references.add(key)
-                        self.kept[identity] = True
+                        self.kept[identity] = self.has_more = True
 
     def look_through(self, *, idle: bool = False) -> None:
         """Give up what calls have not used since the last time; all of it where none follows.
@@ -314,6 +322,7 @@ class Values:
         Without this each call with the weights of a policy would ask the node for them anew.
         """
         self._seen.clear()
+        self.has_more = False
         runtime = self.runtime
         with runtime.lock:
             for identity, was_used in list(self.kept.items()):

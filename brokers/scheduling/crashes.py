@@ -58,7 +58,7 @@ class Crashes:
         if noted is not None:
             for client, first, item, outcomes in noted.outcomes:
                 # Of one task, in the form that holds for any outcome.
-                self._commands.send(client, RESULTS, first, item, 1, True, payloads=(outcomes,))
+                self._commands.send(client, RESULTS, first, item, 1, True, 0, payloads=(outcomes,))
             outstanding, culprit = _not_begun(outstanding, noted)
         outstanding = [work for work in outstanding if not isinstance(work, Withdrawn)]
         if noted is None and worker.takes_notes:

@@ -17,6 +17,7 @@ from zray.protocol.limits import (
     INLINE_BYTES_MAX,
     TASK_ESTIMATE_US,
     WORKER_BACKLOG_US,
+    WORTH_A_WORKER_US,
 )
 from zray.records import define
 
@@ -30,7 +31,7 @@ SHORT_US = 1_000.0
 """Where some take so much longer that the mean is above this, all of them count as long."""
 _RUN_US = 100.0
 """Work that is worth a RUN: with its answers that costs as much."""
-_QUICK_US, _QUICK_RUN_US = 10.0, 300.0
+_QUICK_US, _QUICK_RUN_US = 10.0, WORTH_A_WORKER_US
 """The same of tasks that are no longer than it takes to submit them: one worker keeps up with their
 caller, and a second one that is woken for half of a batch costs more than it does."""
 _FAR_RUN_US = WORKER_BACKLOG_US / 2

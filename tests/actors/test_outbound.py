@@ -66,7 +66,7 @@ def test_results_go_to_the_caller_and_a_report_to_the_node(runtime, outbound):
     assert runtime.left() == [], "they gather first"
     outbound.gather()
     assert runtime.left() == [
-        (CALLER, messages.RESULTS, [100, 3, 2, False], (msgpack.packb([ONE, TWO]),)),
+        (CALLER, messages.RESULTS, [100, 3, 2, False, 50], (msgpack.packb([ONE, TWO]),)),
         (NODE, messages.FINISHED, [[[CALLER, 100, 3, 5, 50]]], ()),
     ]
 
@@ -129,8 +129,8 @@ def test_steps_of_one_range_that_follow_each_other_are_one_message(runtime, outb
     outbound.results(work, 4, 1, [ONE], False, 4)
     outbound.gather()
     assert runtime.left() == [
-        (CALLER, messages.RESULTS, [100, 0, 3, True], (msgpack.packb([ONE, TWO, BOOM]),)),
-        (CALLER, messages.RESULTS, [100, 4, 1, False], (msgpack.packb([ONE]),)),
+        (CALLER, messages.RESULTS, [100, 0, 3, True, 3], (msgpack.packb([ONE, TWO, BOOM]),)),
+        (CALLER, messages.RESULTS, [100, 4, 1, False, 4], (msgpack.packb([ONE]),)),
         (NODE, messages.FINISHED, [[[CALLER, 100, 0, 3, 3, [2]], [CALLER, 100, 4, 5, 4]]], ()),
     ]
 
@@ -249,7 +249,7 @@ def test_a_cancelled_item_is_told_at_once_and_to_its_caller_alone(
 ):
     outbound.cancelled(task_range(returns=returns), 4, BOOM)
     assert runtime.left() == [
-        (CALLER, messages.RESULTS, [100, 4, 1, True], (msgpack.packb([BOOM] * copies),))
+        (CALLER, messages.RESULTS, [100, 4, 1, True, 0], (msgpack.packb([BOOM] * copies),))
     ]
     assert runtime.flushed == 1
 

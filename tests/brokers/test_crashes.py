@@ -96,8 +96,8 @@ def test_outcomes_that_had_not_left_are_sent_on(scheduler: Scheduler) -> None:
     noted = notes(1, 3, runs=True, ended=((1, 0), (1, 1)))
     assert after(scheduler, noted) == ([2], {})
     assert [each for each in scheduler.commands if isinstance(each, Send)] == [
-        Send(CLIENT, RESULTS, (1, 0, 1, True), (b"outcome",)),
-        Send(CLIENT, RESULTS, (1, 1, 1, True), (b"outcome",)),
+        Send(CLIENT, RESULTS, (1, 0, 1, True, 0), (b"outcome",)),
+        Send(CLIENT, RESULTS, (1, 1, 1, True, 0), (b"outcome",)),
     ]
 
 

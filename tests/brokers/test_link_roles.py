@@ -178,7 +178,7 @@ def test_calls_that_are_code_are_refused_with_all_that_came_with_them(
         [b"random"],
         [frames.pack(messages.RUN, b"", 0, None, 1, 1, 0, 1, 0, [], [])],
         [frames.pack(messages.START_ACTOR, [])],
-        [frames.pack(messages.RESULTS, 1, 0, 1, False, payloads=1), b"x"],
+        [frames.pack(messages.RESULTS, 1, 0, 1, False, 0, payloads=1), b"x"],
         [frames.pack(messages.CALL, [call(FINE)], 0), b"more"],
         [frames.pack(messages.CALL, {}, 0)],
         [frames.pack(messages.CALL, [call(FINE)], "0")],

@@ -624,7 +624,7 @@ class Trap:
 def results_of(number: int, path: str) -> tuple[bytes, bytes]:
     """Return a RESULTS for task ``number`` whose value is a trap."""
     value = pickle.dumps(Trap(path), 5)
-    header = frames.pack(messages.RESULTS, number, 0, 1, False, payloads=1)
+    header = frames.pack(messages.RESULTS, number, 0, 1, False, 0, payloads=1)
     return header, msgpack.packb([value])
 
 

@@ -14,6 +14,7 @@ from typing import Any
 from tests.sim.process import Program, SimError, SimRef, Wait
 from tests.sim.runtime import SimHandle, SimMap, SimRuntime
 from tests.sim.scripts import ANY, BOOM, KIND_NAMES, Want, make, want
+from tests.sim.threads import in_rounds
 
 CHAOS_ERRORS = {
     "WorkerCrashedError",
@@ -119,6 +120,8 @@ class SimDriver(SimRuntime):
     def _tasks(self) -> Program:
         rng = self.rng
         kind = rng.choice((*KINDS, "two"))
+        if not self.session.tasks.batches:
+            in_rounds(self.session.tasks.rounds, self.world.now)
         for _ in range(rng.choice((1, 2, 5, 12))):
             # Who holds the disk must not wait for another who needs it: nobody could end.
             script = self._script(0 if kind == "disk" else 2)

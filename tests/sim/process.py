@@ -179,7 +179,8 @@ class SimProcess:
 
     def submitted(self) -> None:
         """Send now, or let it wait a moment for company."""
-        if self.session.outbox.messages or self.world.rng.random() < 0.4:
+        is_alone = self.session.outbox.messages or self.world.rng.random() < 0.4
+        if is_alone and not self.session.tasks.rounds.expected:
             self.flush()
         elif not self._armed:
             self._armed = True

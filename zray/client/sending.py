@@ -190,7 +190,11 @@ class Sender:
     def submitted(self) -> None:
         """Something was added: send it now, or let it wait a moment for company."""
         session = self.session
-        if self.waits_for_each and (session.tasks.leases.held or not session.tasks.batches):
+        tasks = session.tasks
+        if tasks.rounds.expected and tasks.open:
+            if not self.background.armed:
+                self.background.arm()
+        elif self.waits_for_each and (tasks.leases.held or not tasks.batches):
             self.waits_for_each = False
             self.flush_in_turn()
         elif session.outbox.messages:  # A batch is full: more of them are to come, it seems.
@@ -226,3 +230,7 @@ class Sender:
         """
         self._calls_each_once = count <= _EACH_ONCE_MAX and not self._calls_again
         self._calls_again = False
+        tasks = self.session.tasks
+        if not tasks.batches:
+            with self.lock:
+                tasks.rounds.waited()

@@ -72,6 +72,15 @@ LEASE_IDLE_S = 0.2
 LEASE_TURN_S = 0.01
 """How long a caller keeps a leased worker that others wait for: some forty short calls."""
 
+WORTH_A_WORKER_US = 300
+"""Quick tasks stay together until they take so long: to wake another worker costs as much."""
+
+ROUND_PART_US = 4_000
+"""A leased worker gets at most so much at a time of tasks that their caller waits for together."""
+
+ROUND_IN_CLUSTER_US = 2_000
+"""The same in all, where other nodes might help with them."""
+
 LINE_S = 0.005
 """How long tasks wait in line for a leased worker before somebody sees whether they get on."""
 

@@ -83,9 +83,9 @@ RESULTS = _mail(
     "RESULTS",
     "worker",
     "client",
-    _unseen("first", "low", "count", "special"),
-    "Outcomes of count tasks of batch `first` from item low; special: any not plain. The node"
-    " sends those that a dead worker had noted.",
+    _unseen("first", "low", "count", "special", "busy_us"),
+    "Outcomes of count tasks of batch `first` from item low; special: any not plain; busy_us: what"
+    " they took, 0 where none ran. The node sends those that a dead worker had noted.",
     payload="msgpack array of outcomes, or several payloads: one outcome each",
 )
 MAP_RESULTS = _mail(

@@ -11,6 +11,7 @@ from typing import Any
 
 from zray.protocol import outcome
 from zray.protocol.ids import ObjectId, ProcessId
+from zray.protocol.limits import TASK_ESTIMATE_US
 
 MODE_CALLS = 0
 MODE_MAP = 1
@@ -23,6 +24,8 @@ class TaskClass:
     """A function with its options: what batches name by a number."""
 
     __slots__ = (
+        "each_us",
+        "goes_together",
         "keep",
         "max_retries",
         "may_lease",
@@ -54,6 +57,10 @@ class TaskClass:
         self.max_retries = max_retries
         self.may_lease = not (any(spec[8:9]) or any(spec[11:12]))
         """Where the node counts calls (max_calls), or looks for stragglers, each goes there."""
+        self.goes_together = self.may_lease and max_retries != 0 and returns == 1
+        """Several may lie at a leased worker: should it die, nobody knows which had begun."""
+        self.each_us: float = TASK_ESTIMATE_US
+        """What its last tasks have taken, of those whose workers have said so."""
         self.open_calls: list[bytes] = []
         self.open_first = 0
         self.open_bytes = 0

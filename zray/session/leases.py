@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.protocol import messages
 from zray.protocol.ids import ProcessId
-from zray.protocol.limits import PROTOCOL_VERSION
+from zray.protocol.limits import PROTOCOL_VERSION, WORTH_A_WORKER_US
 from zray.protocol.packing import packb
 from zray.signals.steps import called, run_all
 
@@ -57,7 +57,7 @@ class Lease:
         self.recalled = False
         """Others wait for the worker: it is ours to the end of a turn."""
         self.expired = False
-        """The turn is over: it goes back when its task has ended."""
+        """It goes back when its task has ended: the turn is over, or the node has our work."""
         self.used = True
         self.introduced: set[int] = set()
         """Numbers of the classes that its worker knows from us."""
@@ -92,7 +92,7 @@ class Leases:
         self.asked: dict[Shape, None] = {}
         """What the node has been asked for and has not answered."""
         self.line: dict[int, TaskBatch] = {}
-        """Batches of one that wait for the answer to a LEASE or for a leased worker, in order."""
+        """Single tasks, and parts of a round, that wait for a leased worker, in order."""
         self.turn_runs = False
         """A lease is recalled: end_turn() is wanted in LEASE_TURN_S."""
         self.line_runs = False
@@ -111,6 +111,8 @@ class Leases:
         """Tasks on leased workers since the last look at the line."""
         self._was_slow = False
         """Whether too few had ended at the last look."""
+        self._has_parts = False
+        """Parts of a round are in line: one takes nearly as long as from one look to the next."""
         self._apart = 0
         """So many single tasks do not wait in line: those before them were long."""
         self._apart_next = _APART_MIN
@@ -177,10 +179,47 @@ class Leases:
         """Whether there is a lease of this shape, or will be if the node can help it."""
         return shape in self.asked or any(lease.shape == shape for lease in self.held.values())
 
-    def several(self, count: int) -> None:
-        """So many tasks were submitted together."""
+    def count(self, shape: Shape) -> int:
+        """Count the leases of this shape that are ours for more than a turn."""
+        return sum(
+            lease.shape == shape and not (lease.recalled or lease.expired)
+            for lease in self.held.values()
+        )
+
+    def most(self, shape: Shape, count: int) -> int:
+        """Return how many workers so many tasks may hope for: no more where one was refused."""
+        return (self._enough and self.count(shape)) or count
+
+    def takes_part(self, batch: TaskBatch) -> None:
+        """Run a part of a round on a lease, or have it wait for one."""
+        task_class = batch.task_class
+        lease = self.free(task_class.shape)
+        if lease is not None:
+            self._enough = max(0, self._enough - batch.count)
+            self.run_on(lease, batch)
+            return
+        self.line[batch.first] = batch
+        self.line_runs = self._has_parts = True
+        self._was_slow = False
+        if not self.has(task_class.shape) or not (self._enough or task_class.shape in self.asked):
+            self._ask(task_class)
+
+    def for_the_node(self, batch: TaskBatch) -> None:
+        """A batch goes to the node.
+
+        Where it is worth several workers, those that we have leased are for it too. The node would
+        not ask for them: it has none left in its queue once another worker has got all of it.
+        """
+        count = batch.count
         if count > _FEW:
             self.streak = 0
+        if count > len(self.threads) + 1 and count * batch.task_class.each_us > WORTH_A_WORKER_US:
+            for lease in list(self.held.values()):
+                if lease.batch is None:
+                    self._give_back(lease)
+                else:
+                    lease.expired = True
+            self.streak = min(self.streak, 0)
 
     def parts(self, task_class: TaskClass, calls: list[bytes]) -> list[list[bytes]]:
         """Divide tasks that were submitted together among leased workers, if that is for them."""
@@ -201,7 +240,7 @@ class Leases:
             self._apart = max(0, self._apart - count)
             return False
         if self.has(shape):
-            return self.line_runs or count <= len(self.threads) + 1
+            return self.line_runs or count <= max(len(self.threads) + 1, self._idle(shape))
         if count <= len(self.threads) + 1:
             self.streak += count
         return self.streak >= _SYNC_STREAK
@@ -222,13 +261,7 @@ class Leases:
 
     def _may_go_together(self, task_class: TaskClass, count: int) -> bool:
         """Whether several tasks of threads may lie at a worker: it may run each of them twice."""
-        return (
-            self.is_quick
-            and count <= _TOGETHER_MAX
-            and task_class.max_retries != 0
-            and task_class.returns == 1
-            and not task_class.spec[8]
-        )
+        return self.is_quick and count <= _TOGETHER_MAX and task_class.goes_together
 
     def gathers(self, task_class: TaskClass) -> bool:
         """Whether open tasks wait for a leased worker: the first that is free gets all of them."""
@@ -349,6 +382,9 @@ class Leases:
                 self.run_on(lease, batch)
             elif lease.recalled:
                 self._give_back(lease)
+        batch = None if lease.recalled or shape in self.asked else self._next(shape)
+        if batch is not None and self._has_parts:
+            self._ask(batch.task_class)
 
     def recalled(self, worker: ProcessId, *, busy: bool) -> None:
         """RECALL: give the lease back, at once or after a turn.
@@ -390,7 +426,8 @@ class Leases:
     def look(self) -> None:
         """See after every LINE_S whether those in line get on; if not, the node has them."""
         ended, self._ended = self._ended, 0
-        is_slow = ended < _ENDED_MIN
+        is_slow = ended < (1 if self._has_parts else _ENDED_MIN)
+        self._has_parts = self._has_parts and bool(self.line)
         self.is_quick = self._are_shared and not is_slow
         self._are_shared = False
         if self.held:  # Else the node answers when it can tell, and refuses where tasks are long.
@@ -426,7 +463,7 @@ class Leases:
 
     def _give_back(self, lease: Lease) -> None:
         # After a turn the next task asks again at once: in the queue it would be in others' way.
-        self.streak = _SYNC_STREAK - 1 if lease.expired else 0
+        self.streak = _SYNC_STREAK - 1 if lease.expired and lease.recalled else 0
         gone = (partial(self.held.pop, lease.worker),)
         self._outbox.call(messages.UNLEASE, lease.worker, then=gone)
         batch = self._next(lease.shape)
@@ -436,10 +473,16 @@ class Leases:
     # -- the rest ------------------------------------------------------------------------------
 
     def cancel(self, number: int, found: bytes) -> bool:
-        """End a task that waits in line; False: it does not."""
-        batch = self.line.pop(number, None)
-        if batch is None:
+        """End a task that waits in line; False: it does not, or the node has it from now on."""
+        for first, batch in self.line.items():
+            if first <= number < first + batch.count:
+                break
+        else:
             return False
+        if batch.count > 1:
+            self._enqueue(batch, 0, batch.count, then=(partial(self.line.pop, first),))
+            return False
+        del self.line[first]
         self._failed(batch, 0, found)
         return True
 

@@ -203,8 +203,10 @@ class Session:
 
     def _as_argument(self, key: Key, found: bytes, actor: bytes) -> tuple[ObjectId, bytes]:
         """Return what stands for an object's value in a call of this actor, or in a task."""
-        if len(found) >= COPIED_VALUE_BYTES_MIN and self.taken.copied(key, len(found), actor):
-            found = self.references.stored(key)
+        if len(found) >= COPIED_VALUE_BYTES_MIN:
+            times = 1 if actor else max(1, self.tasks.rounds.expected)
+            if self.taken.copied(key, len(found), actor, times):
+                found = self.references.stored(key)
         if found[0] == outcome.STORED or found[0] == outcome.ELSEWHERE:
             # What is on another node or on disk is fetched by who needs it, where that runs.
             self.references.share(key)
@@ -492,6 +494,8 @@ class Session:
 
     def _results(self, _sender: bytes, message: list[Any], payloads: list[bytes]) -> None:
         outcomes = payloads if len(payloads) > 1 else msgpack.unpackb(payloads[0])
+        if message[7]:
+            self.tasks.timed(message[3], message[5], message[7])
         self.tasks.results_arrived(message[3], message[4], message[5], outcomes, message[6])
 
     def _given_back(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:

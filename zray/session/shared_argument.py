@@ -97,7 +97,7 @@ class Taken:
         self._met[keys[0]] = keys
         return False
 
-    def copied(self, key: Key, nbytes: int, actor: bytes) -> bool:
+    def copied(self, key: Key, nbytes: int, actor: bytes, times: int = 1) -> bool:
         """A value goes into a message; returns whether it had better lie in shared memory.
 
         To ask for it there costs each reader more than one copy does, so the first one for each
@@ -107,12 +107,13 @@ class Taken:
             key: of its object.
             nbytes: its length.
             actor: who gets it; empty for a task.
+            times: how many calls like this one are expected.
         """
         if key not in self._copied and len(self._copied) >= _KNOWN_MAX:
             self._copied.clear()
         readers, again_bytes = self._copied.get(key) or (set[bytes](), 0)
         if actor in readers:
-            again_bytes += nbytes
+            again_bytes += nbytes * times
         readers.add(actor)
         is_enough = again_bytes >= COPIED_BYTES_MAX
         self._copied[key] = readers, 0 if is_enough else again_bytes

@@ -7,7 +7,7 @@ What    Tasks of one class (function + options) gather in an open batch; a batch
 Never   reads a clock: the shell says when to flush and when to reconcile.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -25,6 +25,7 @@ from .leases import Leases
 from .outbox import Outbox
 from .ready_tasks import HeldNumbers, ReadyTasks
 from .references import Key, References
+from .rounds import Rounds
 
 
 class Tasks:
@@ -52,6 +53,7 @@ class Tasks:
             enqueue=self.enqueue,
             failed=self.failed,
         )
+        self.rounds = Rounds(self.leases)
         self.in_place = InPlaceCalls(self)
         self.split_values: Callable[[bytes, int], bytes] = lambda values, _item: values
         """Set by the shell: pick one item out of a pickled list, as an outcome."""
@@ -173,6 +175,8 @@ class Tasks:
         """Turn every open batch into a message, but for those that wait for a leased worker."""
         self.leases.is_free = False
         classes = list(self.open.values())
+        if self.rounds.expected and len(classes) == 1 and self._close_round(classes[0]):
+            return
         by_itself = len(classes) == 1 or self._are_of_threads(classes)
         for task_class in classes:
             if self.leases.is_quick and self.leases.gathers(task_class):
@@ -181,6 +185,14 @@ class Tasks:
                 self._close_single(task_class)
             else:
                 self._close(task_class, by_itself=by_itself)
+
+    def _close_round(self, task_class: TaskClass) -> bool:
+        """Divide the open tasks among leased workers; False: they are no round after all."""
+        parts = [] if self.batches else self.rounds.parts(task_class, task_class.open_calls)
+        if parts:
+            for batch in self._batches_of(task_class, parts):
+                self.leases.takes_part(batch)
+        return bool(parts)
 
     def _are_of_threads(self, classes: list[TaskClass]) -> bool:
         """Whether open tasks may each be that of a thread that waits for it."""
@@ -215,6 +227,7 @@ class Tasks:
         alone = not self.batches
         self.batches[first] = batch
         self._closed(task_class)
+        self.rounds.submitted(task_class, 1)
         if self.next_number == first + BATCH_TASKS_MAX:
             self.next_number = first + 1
         if not self._may_lease(batch) or not self.leases.takes(batch, alone=alone):
@@ -223,12 +236,19 @@ class Tasks:
     def _close(
         self, task_class: TaskClass, *, by_itself: bool = False, apart: bool = False
     ) -> None:
-        calls, keep, first = task_class.open_calls, task_class.open_keep, task_class.open_first
+        calls = task_class.open_calls
         parts = [calls]
         if apart:
             parts = [[call] for call in calls]
         elif by_itself and not task_class.open_inputs:
             parts = self.leases.parts(task_class, calls)
+        alone = not self.batches
+        for batch in self._batches_of(task_class, parts):
+            self._send(batch, alone=alone, by_itself=alone or by_itself)
+
+    def _batches_of(self, task_class: TaskClass, parts: list[list[bytes]]) -> Iterable[TaskBatch]:
+        """Make a batch of each part of the open tasks; none of them is sent yet."""
+        keep, first = task_class.open_keep, task_class.open_first
         made: dict[int, TaskBatch] = {}
         number = first
         for part in parts:
@@ -236,13 +256,12 @@ class Tasks:
             batch.inputs = task_class.open_inputs
             made[number] = batch
             number += len(part)
-        alone = not self.batches
         self.batches.update(made)
         self._closed(task_class)
+        self.rounds.submitted(task_class, number - first)
         if self.next_number == first + BATCH_TASKS_MAX:
-            self.next_number = first + len(calls)
-        for batch in made.values():
-            self._send(batch, alone=alone, by_itself=alone or by_itself)
+            self.next_number = number
+        return made.values()
 
     def _closed(self, task_class: TaskClass) -> None:
         """What was open of a class is a batch now."""
@@ -252,12 +271,13 @@ class Tasks:
     def _add(self, batch: TaskBatch) -> None:
         alone = not self.batches
         self.batches[batch.first] = batch
+        self.rounds.submitted(batch.task_class, BATCH_TASKS_MAX)  # These are never a round.
         self._send(batch, alone=alone, by_itself=alone)
 
     def _send(self, batch: TaskBatch, *, alone: bool, by_itself: bool) -> None:
         if by_itself and self._may_lease(batch) and self.leases.takes(batch, alone=alone):
             return
-        self.leases.several(batch.count)
+        self.leases.for_the_node(batch)
         self.enqueue(batch, 0, batch.count)
 
     @staticmethod
@@ -351,6 +371,13 @@ class Tasks:
                 number + item for item in range(count) if low + item not in batch.watched
             )
         self._mark(batch, low, count)
+
+    def timed(self, first: int, count: int, busy_us: int) -> None:
+        """So many tasks of a batch have taken so long."""
+        batch = self.batches.get(first)
+        if batch is not None and count > 0:
+            task_class = batch.task_class
+            task_class.each_us += (busy_us / count - task_class.each_us) * (count / (count + 1))
 
     def _results_again(self, number: int, count: int, outcomes: list[bytes]) -> None:
         """A second execution after a crash: the first outcome stands."""
@@ -449,7 +476,8 @@ class Tasks:
         """A worker is gone: returns leased batches that may not run again (max_retries 0)."""
         self.leases.worker_died(worker)
         ran = [batch for batch in self.batches.values() if batch.target == worker]
-        return [batch for batch in ran if self.again(batch, 0, batch.count)]
+        lost = [(batch, low, high) for batch in ran for low, high in batch.missing()]
+        return [batch for batch, low, high in lost if self.again(batch, low, high)]
 
     def again(self, batch: TaskBatch, low: int, high: int) -> list[tuple[int, int]]:
         """Submit items once more; returns the ranges whose retries are used up."""

@@ -75,7 +75,7 @@ class Client:
 
     def read(self) -> None:
         for number in self.inbox.popleft():
-            packed = frames.pack(messages.RESULTS, number, 0, 1, False, payloads=1)
+            packed = frames.pack(messages.RESULTS, number, 0, 1, False, 0, payloads=1)
             self.session.handle(WORKER, frames.unpack(packed), [msgpack.packb([VALUE])])
         if self.session.references.news:
             self.session.after_arrival()

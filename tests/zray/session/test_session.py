@@ -43,7 +43,7 @@ class Client:
     def arrive(self, number: int, found: bytes) -> None:
         """The outcome of a task arrives."""
         self.handle(
-            WORKER, messages.RESULTS, number, 0, 1, True, payloads=(msgpack.packb([found]),)
+            WORKER, messages.RESULTS, number, 0, 1, True, 0, payloads=(msgpack.packb([found]),)
         )
 
     def submit(self) -> int:
@@ -86,7 +86,7 @@ def test_the_middle_tasks_of_many_chains_leave_together(client: Client) -> None:
         client.hold(middles[-1])
     client.sent(messages.SUBMIT)
     for first in firsts:
-        packed = frames.pack(messages.RESULTS, first, 0, 1, True, payloads=1)
+        packed = frames.pack(messages.RESULTS, first, 0, 1, True, 0, payloads=1)
         client.session.handle(WORKER, frames.unpack(packed), [msgpack.packb([ONE])])
     client.session.after_arrival()
     assert [rows[0][1:3] for (rows,) in client.sent(messages.SUBMIT)] == [[middles[0], 5]]
@@ -99,7 +99,7 @@ def test_outcomes_come_in_a_list_or_each_by_itself(
     tasks = client.session.tasks
     first, second = (tasks.submit(client.function, b"", None) for _ in range(2))
     client.session.flush()
-    client.handle(WORKER, messages.RESULTS, first, 0, 2, False, payloads=payloads)
+    client.handle(WORKER, messages.RESULTS, first, 0, 2, False, 0, payloads=payloads)
     assert [client.session.results[number] for number in (first, second)] == [ONE, TWO]
 
 
@@ -219,7 +219,7 @@ def test_what_a_dead_worker_has_made_for_a_task_that_runs_again_waits_for_its_ou
     number = client.submit()
     client.handle(NODE, messages.LEFT_BEHIND, [object_id(ME, number)])
     assert not client.sent(messages.RELEASE), "the next execution has registered it again, perhaps"
-    client.handle(WORKER, messages.RESULTS, number, 0, 1, False, payloads=(msgpack.packb([again]),))
+    client.handle(WORKER, messages.RESULTS, number, 0, 1, False, 0, payloads=(msgpack.packb([again]),))
     is_kept = again[0] == outcome.STORED
     given_up = {each for _deltas, voided in client.sent(messages.RELEASE) for each in voided}
     assert given_up == (set() if is_kept else {object_id(ME, number)})
