@@ -84,7 +84,7 @@ class Host:
         runtime.worker_message = self._on_message
         runtime.before_flush = workplace.outbound.gather
         runtime.on_held_up = self.tasks.held_up
-        runtime.on_look = self.tasks.give_back
+        runtime.on_look = self.tasks.long_tasks.look
         runtime.on_blocked = self.report_blocked
         runtime.patience_s = self.patience_s
         runtime.child_made = lambda number: context.note_child(runtime, number)

@@ -19,10 +19,10 @@ import msgpack
 
 from zray.client.execution import Execution, Place
 from zray.client.runtime import STREAMING
-from zray.protocol import messages, outcome
+from zray.protocol import outcome
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import return_number
-from zray.protocol.limits import INLINE_BYTES_MAX
+from zray.protocol.limits import INLINE_BYTES_MAX, LEASED_TASK_US
 from zray.protocol.packing import packb
 from zray.serialization import blob
 from zray.session.batches import MODE_MAP
@@ -32,6 +32,7 @@ from . import context
 from .cpu_lending import Lender
 from .events import TASK
 from .interrupts import Interrupts, invoke, invoke_each, is_of_cancel
+from .long_tasks import LongTasks
 from .map_items import are_plain, share_parts
 from .outbound import failed_items
 from .parts import parts_of
@@ -44,6 +45,8 @@ from .worker import Worker
 _now = time.monotonic
 _STEP_S = 0.0002
 _STEP_MAX = 256
+_TIMED_EVERY = 8
+"""Of so many single tasks a lease holder hears how long one took: that message costs more."""
 _PICKLE, _BLOB = outcome.PICKLE, outcome.BLOB
 
 
@@ -77,8 +80,8 @@ class TaskRunner:
         self._yielded: list[Any] = []
         """By the generator that runs, of a task with several returns."""
         self._current: Step | None = None
-        self._seen = (b"", 0)
-        """What ran for a lease holder when the background thread looked last."""
+        self._singles = 0
+        self.long_tasks = LongTasks(workplace, interrupts, self.release)
         self._prefetch = Prefetch(workplace.runtime)
         workplace.runtime.before_wait = self._before_wait
         self.surroundings = Surroundings(self._before_wait)
@@ -101,6 +104,8 @@ class TaskRunner:
         workplace.runtime.captured_group = task_class.captured
         context.main = self._interrupts.running = running
         self.values.work = work
+        if work.direct:
+            workplace.runtime.background.arm_late()  # It may be long: see long_tasks.py.
         try:
             items = self._load(work)
             if work.direct and work.count == 1 == task_class.returns and type(items) is list:
@@ -129,8 +134,7 @@ class TaskRunner:
             low, high = workplace.queue.claim(work, step)
             if low >= high:
                 break
-            behind = work.high - high if work.direct else 0  # See give_back().
-            if high - low > 1 or behind or workplace.outbound.unsent:
+            if high - low > 1 or work.direct or workplace.outbound.unsent:
                 workplace.runtime.background.arm_late()
             started = _now()
             self._step(work, running, items, low, high, started)
@@ -147,7 +151,7 @@ class TaskRunner:
             workplace.linger()
 
     def _run_single(self, work: TaskRange, running: Execution, calls: list[Any]) -> None:
-        """Run the one task of a lease holder, who waits for it: the reply is that of a call."""
+        """Run the one task of a lease holder, who waits for it: the reply is mostly a call's."""
         low, high = self.workplace.queue.claim(work, 1)
         if low >= high:
             return
@@ -162,7 +166,12 @@ class TaskRunner:
         self._ran(work, low, started, ended, 1, is_special and found[0] == outcome.ERROR)
         self.workplace.usage.ran(work, ended - started)
         self.values.waited_s = 0.0
-        self.workplace.outbound.reply(work.client, work.first, found, is_special)
+        outbound, busy_us = self.workplace.outbound, int((ended - started) * 1e6)
+        self._singles += 1
+        if busy_us > LEASED_TASK_US or not self._singles % _TIMED_EVERY:
+            outbound.results(work, low, 1, [found], is_special, busy_us)
+        else:
+            outbound.reply(work.client, work.first, found, is_special)
         if self._prefetch.held:
             self._prefetch.drop((work.client, work.first))
         if self.surroundings.changed:
@@ -351,27 +360,6 @@ class TaskRunner:
             low = None if step is None else step.stop_behind()
             if step is not None and low is not None:
                 queue.unclaim(step.work, low)
-
-    def give_back(self) -> None:
-        """What waits behind a long task for a lease holder goes back to it (background thread)."""
-        workplace = self.workplace
-        runtime, work = workplace.runtime, workplace.queue.running
-        if work is None or not work.direct or work.count == 1:
-            return
-        running = self._interrupts.running
-        runs = (work.client, running.at() if running is not None else 0)
-        if runs != self._seen:
-            self._seen = runs
-            runtime.background.arm_late()  # It may be long: look again.
-            return
-        self.release()
-        low, high = workplace.queue.give_back(work)
-        if low < high:
-            with runtime.lock:
-                runtime.session.outbox.message(
-                    work.client, messages.GIVEN_BACK, work.first, low, high
-                )
-            runtime.flush()
 
     def _before_wait(self) -> None:
         """A task is about to wait, perhaps for one that was claimed together with it.

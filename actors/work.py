@@ -242,6 +242,16 @@ class WorkQueue:
             work.high = min(low, high)
             return low, high
 
+    def give_back_singles(self) -> list[TaskRange]:
+        """Forget the single tasks of a lease holder that lie behind the running one."""
+        with self.lock:
+            singles = [
+                work for work in self.ranges() if work.direct and work.count == 1 > work.next
+            ]
+            for work in singles:
+                work.next = work.high
+            return singles
+
     def cancel(self, client: bytes, first: int, item: int, begun: int) -> TaskRange | None:
         """Mark a task that has not begun as cancelled; None: it is not waiting here.
 

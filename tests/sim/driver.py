@@ -146,6 +146,22 @@ class SimDriver(SimRuntime):
             (ref,) = yield from self.submit(kind, script)
             yield from self._check(Held(ref, want(script, [])))
             del ref
+        if kind != "disk" and self.session.tasks.leases.held:
+            yield from self._window(kind)
+
+    def _window(self, kind: str) -> Program:
+        """Keep some tasks under way that are of the length to lie behind each other."""
+        under_way: list[Held] = []
+        for _ in range(self.rng.choice((0, 8))):
+            for task_class in self.session.tasks.classes:
+                task_class.each_us = 1000
+            script = self._script(self.rng.choice((0, 0, 1)))
+            (ref,) = yield from self.submit(kind, script)
+            self.flush()
+            under_way.append(Held(ref, want(script, [])))
+            if len(under_way) > 3:
+                yield from self._check(under_way.pop(0))
+        self.held += under_way
 
     def _put(self) -> Program:
         inner = self._some(self.rng.choice((0, 0, 1, 2)))

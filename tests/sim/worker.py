@@ -254,12 +254,15 @@ class SimWorker(SimRuntime):
             self.flush()
 
     def _give_back(self, work: TaskRange) -> None:
-        """TaskRunner.give_back(), which the background thread calls at any time."""
+        """LongTasks.look(), which the background thread calls at any time."""
+        self.read_all()
         self._release()
         low, high = self.queue.give_back(work)
         if low < high:
             self.session.outbox.message(work.client, messages.GIVEN_BACK, work.first, low, high)
-            self.flush()
+        for single in self.queue.give_back_singles():
+            self.session.outbox.message(single.client, messages.GIVEN_BACK, single.first, 0, 1)
+        self.flush()
 
     def _cancel_waiting(self, client: bytes, first: int, item: int) -> None:
         ranges = [work for work in self.queue.items if isinstance(work, TaskRange)]
@@ -289,7 +292,8 @@ class SimWorker(SimRuntime):
             if low >= high:
                 break
             yield from self._step(Step(work, low, high), calls, failed)
-            if work.direct and work.next < work.high and self.world.rng.random() < 0.3:
+            has_more = work.next < work.high or self.queue.items or self.inbox
+            if work.direct and has_more and self.world.rng.random() < 0.3:
                 self._give_back(work)
             self._linger()
         self.queue.running = None

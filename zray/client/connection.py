@@ -37,7 +37,7 @@ from zray.net.wake import Wake
 from zray.net.zmtp import Message
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import JOB_VARIABLE, task_number_of
-from zray.protocol.limits import BLOCKED_AFTER_S, ROUND_IN_CLUSTER_US, WORKER_START_TIMEOUT_S
+from zray.protocol.limits import BLOCKED_AFTER_S, LEASED_IN_CLUSTER_US, WORKER_START_TIMEOUT_S
 from zray.serialization.exceptions import encode_exception
 from zray.session.references import Key
 from zray.session.session import Session
@@ -153,7 +153,8 @@ class Client(Sender):
         if self.role == "driver":  # A task's rounds would have the workers that its like need.
             self.session.tasks.rounds.resources = self.welcome["resources"]
         if self.welcome["in_cluster"]:
-            self.session.tasks.rounds.longest_us = ROUND_IN_CLUSTER_US
+            self.session.tasks.rounds.longest_us = LEASED_IN_CLUSTER_US
+            self.session.tasks.leases.backlog_us = LEASED_IN_CLUSTER_US
         self.lock.mend = self.session.mend
         self.unsent: tuple[Sized, ...] = (
             *self.session.gathered,

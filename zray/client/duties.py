@@ -99,6 +99,7 @@ class Duties:
         self._linger_s = _LINGER_S
         """How long it waits: a stream of calls gathers for as long as it has lasted."""
         self._due_at: float | None = None
+        self._looks_again_at: float | None = None
         self._turn_ends_at: float | None = None
         self._line_at: float | None = None
         """When to look at the line for a lease."""
@@ -136,6 +137,10 @@ class Duties:
         self._due_at = due if before is None else min(before, due)
         self.client.wake.set()
 
+    def look_in(self, seconds: float) -> None:
+        """Call the client's on_look again in so many seconds at the latest; it is on_look's."""
+        self._looks_again_at = time.monotonic() + seconds
+
     def obeyed(self) -> None:
         """The session has changed: note what has to follow in time."""
         session = self.client.session
@@ -170,10 +175,10 @@ class Duties:
         if look_left_s is not None:
             timeout = min(look_left_s * 1000, timeout if timeout is not None else math.inf)
         self.sleeps_forever = timeout is None
-        due = self._due_at
-        if due is not None:
-            left = max(0.0, (due - time.monotonic()) * 1000)
-            timeout = left if timeout is None else min(timeout, left)
+        for due in (self._due_at, self._looks_again_at):
+            if due is not None:
+                left = max(0.0, (due - time.monotonic()) * 1000)
+                timeout = left if timeout is None else min(timeout, left)
         return timeout
 
     def _timeout_ms(self) -> float | None:
@@ -224,10 +229,12 @@ class Duties:
             self._due_at = None
             if client.on_due is not None:
                 client.on_due()
+        looks = self.armed or (self._looks_again_at is not None and now >= self._looks_again_at)
         if self.armed:
             self._send_what_lingers(now)
-            if client.on_look is not None:
-                client.on_look()
+        if looks and client.on_look is not None:
+            self._looks_again_at = None
+            client.on_look()
         self.reconcile_when_due()
         # A put settles what was dropped before it, and sends nothing.
         unsent = session.references.garbage or session.outbox

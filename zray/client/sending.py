@@ -194,6 +194,8 @@ class Sender:
         if tasks.rounds.expected and tasks.open:
             if not self.background.armed:
                 self.background.arm()
+        elif tasks.leases.has_window:
+            self.flush()
         elif self.waits_for_each and (tasks.leases.held or not tasks.batches):
             self.waits_for_each = False
             self.flush_in_turn()

@@ -75,11 +75,15 @@ LEASE_TURN_S = 0.01
 WORTH_A_WORKER_US = 300
 """Quick tasks stay together until they take so long: to wake another worker costs as much."""
 
-ROUND_PART_US = 4_000
-"""A leased worker gets at most so much at a time of tasks that their caller waits for together."""
+LEASED_TASK_US = 4_000
+"""Tasks that take longer wait behind no others at a leased worker: beside them the way through the
+node costs little. So much of a round goes to one at a time."""
 
-ROUND_IN_CLUSTER_US = 2_000
-"""The same in all, where other nodes might help with them."""
+LEASED_BACKLOG_US = 20_000
+"""What lies at a leased worker of the tasks that its holder keeps under way."""
+
+LEASED_IN_CLUSTER_US = 2_000
+"""The same, and all of a round, where other nodes might help."""
 
 LINE_S = 0.005
 """How long tasks wait in line for a leased worker before somebody sees whether they get on."""

@@ -189,7 +189,7 @@ GIVEN_BACK = _mail(
     "worker",
     "client",
     _unseen("first", "low", "high"),
-    "Items of a lease holder's batch, behind one that takes long: the worker will not run them.",
+    "Items of a lease holder's batch, behind a task that takes long: the worker will not run them.",
 )
 LOCATED = _mail(
     16,

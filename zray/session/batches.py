@@ -11,10 +11,12 @@ from typing import Any
 
 from zray.protocol import outcome
 from zray.protocol.ids import ObjectId, ProcessId
-from zray.protocol.limits import TASK_ESTIMATE_US
+from zray.protocol.limits import TASK_ESTIMATE_US, WORTH_A_WORKER_US
 
 MODE_CALLS = 0
 MODE_MAP = 1
+_SURELY_LONG_US = 20_000
+"""For less a worker may have had to wait for its CPU: that says little of the next task."""
 
 Extent = tuple[int, int]
 """Where it begins, and its bytes."""
@@ -70,6 +72,12 @@ class TaskClass:
         self.keep: object = None
         self.result_bytes = 0
         """Of the last large result of a task that found its arguments in place (in_place.py)."""
+
+    def took(self, mean_us: float, count: int) -> None:
+        """So many of its tasks have ended, each after so long."""
+        if mean_us < _SURELY_LONG_US:
+            mean_us = min(mean_us, 3 * self.each_us + WORTH_A_WORKER_US)
+        self.each_us += (mean_us - self.each_us) * count / (count + 2)
 
 
 class InPlaceCall:

@@ -4,7 +4,8 @@ What    A caller that works synchronously asks for a lease, and sends each task 
         worker. Threads of one program share its leases: a task that finds them in use waits in line
         here, which costs half of the way through the node, and one more is asked for. Where tasks
         are quick, those of several threads go to a worker together. look() ends both where tasks
-        turn out to be long: then the node has them.
+        turn out to be long: then the node has them. A thread that keeps a window of short tasks
+        under way has them lie at its workers, each of which gives back what is behind a long one.
 Never   reads a clock: the shell says when a turn is over, and when to look at the line.
 """
 
@@ -16,7 +17,13 @@ from typing import TYPE_CHECKING, Any
 
 from zray.protocol import messages
 from zray.protocol.ids import ProcessId
-from zray.protocol.limits import PROTOCOL_VERSION, WORTH_A_WORKER_US
+from zray.protocol.limits import (
+    LEASED_BACKLOG_US,
+    LEASED_TASK_US,
+    PROTOCOL_VERSION,
+    TASK_ESTIMATE_US,
+    WORTH_A_WORKER_US,
+)
 from zray.protocol.packing import packb
 from zray.signals.steps import called, run_all
 
@@ -38,7 +45,11 @@ _ENDED_MIN = 8
 LINE_S a task takes longer than its way through the node."""
 _TOGETHER_MAX = 32
 """So many quick tasks go to a leased worker at a time."""
-_ENOUGH = 256
+_BEHIND_MAX = 32
+_QUICK_US = TASK_ESTIMATE_US
+_ENOUGH_MIN, _ENOUGH_MAX = 2, 256
+_ENOUGH_ALL = 8
+"""Who was refused another lease until it waits for longer has all that there are."""
 _APART_MIN = 64
 _APART_MAX = 4096
 
@@ -48,12 +59,19 @@ Shape = tuple[tuple[str, int | str], ...]
 class Lease:
     """An idle worker that this process may call directly."""
 
-    __slots__ = ("batch", "expired", "introduced", "recalled", "shape", "used", "worker")
+    __slots__ = (
+        *("batch", "behind", "expired", "introduced", "is_held_up", "recalled", "shape", "used"),
+        "worker",
+    )
 
     def __init__(self, worker: ProcessId, shape: Shape) -> None:
         self.worker = worker
         self.shape = shape
         self.batch: int | None = None
+        self.behind: list[int] = []
+        """Single tasks that lie at the worker behind that batch, in order."""
+        self.is_held_up = False
+        """Its worker has given back what lay behind that batch."""
         self.recalled = False
         """Others wait for the worker: it is ours to the end of a turn."""
         self.expired = False
@@ -103,6 +121,10 @@ class Leases:
         """Threads share the leases, and their tasks end so fast that several go to a worker."""
         self.is_free = False
         """A worker has become free: open tasks may have waited for it."""
+        self.backlog_us = LEASED_BACKLOG_US
+        """Of a window, at each worker. One that has more is for the node."""
+        self.has_window = False
+        """The last task went behind another: the next one is worth a message of its own too."""
         self._are_shared = False
         """Whether threads have shared the leases since the last look."""
         self.streak = 0
@@ -111,13 +133,14 @@ class Leases:
         """Tasks on leased workers since the last look at the line."""
         self._was_slow = False
         """Whether too few had ended at the last look."""
-        self._has_parts = False
-        """Parts of a round are in line: one takes nearly as long as from one look to the next."""
+        self._is_patient = False
+        """A round or a window is in line: that gets on if anything ends between two looks."""
         self._apart = 0
         """So many single tasks do not wait in line: those before them were long."""
         self._apart_next = _APART_MIN
         self._enough = 0
-        """So many tasks wait in line before another lease is asked for."""
+        """So many tasks wait for a worker in use before another lease is asked for."""
+        self._enough_next = _ENOUGH_MIN
         self.took_refs: Callable[[TaskBatch], None] = lambda _batch: None
         """Set by the shell: called with tasks that take refs."""
         self._recalled_early: set[ProcessId] = set()
@@ -138,12 +161,19 @@ class Leases:
             self._are_shared = True
         for lease in self.held.values():
             if lease.batch is None and lease.shape == shape and not lease.expired:
+                if alone:
+                    self.has_window = False
                 self.run_on(lease, batch)
                 return True
         if batch.count > 1:
             return False  # A worker gets them together, or the node does.
         if self.has(shape):
+            if self._is_window(task_class) and not self._apart:
+                return self._in_window(batch)
             return self._line_up(batch)
+        if not alone and (self._apart or task_class.each_us > LEASED_TASK_US):
+            self._apart = max(0, self._apart - 1)
+            return False  # A lease would only be in the way of those that the node has.
         self.streak += _ALONE if alone else 1
         if self.streak < _SYNC_STREAK:
             return False
@@ -151,6 +181,58 @@ class Leases:
         # very worker that is lent to it, and the lease would be recalled at once.
         self._ask(task_class, partial(self.line.__setitem__, batch.first, batch))
         return True
+
+    def _is_window(self, task_class: TaskClass) -> bool:
+        """Whether a task that finds the leases in use is one of those of a single thread."""
+        is_quick = task_class.each_us <= _QUICK_US  # They gain more by leaving together.
+        return task_class.goes_together and not (is_quick or self.threads or self.is_quick)
+
+    def _in_window(self, batch: TaskBatch) -> bool:
+        """Send a task to the leased worker that has the fewest; False: it is for the node."""
+        task_class = batch.task_class
+        lease = None if self._next(task_class.shape) else self._with_room(task_class)
+        if lease is not None:
+            self.run_on(lease, batch)
+            self.has_window = True
+            self._apart_next = max(_APART_MIN, self._apart_next - 1)
+            self._ask_another(task_class)
+            return True
+        has_all = self._enough_next > _ENOUGH_ALL and not self.turn_runs
+        if has_all or task_class.each_us > LEASED_TASK_US:
+            self._keep_apart()
+            self._send_line(task_class.shape)
+            self._give_all_back()
+            return False
+        self._is_patient = True
+        return self._line_up(batch)
+
+    def _with_room(self, task_class: TaskClass) -> Lease | None:
+        """Return the lease in use with the fewest tasks, if one of this class may follow them."""
+        best, each_us = None, task_class.each_us
+        for lease in self.held.values() if each_us <= LEASED_TASK_US else ():
+            if lease.batch is None or lease.expired or lease.is_held_up:
+                continue
+            ahead = 1 + len(lease.behind)
+            room_us = min(self.backlog_us, LEASED_TASK_US) if lease.recalled else self.backlog_us
+            if (
+                lease.shape == task_class.shape
+                and ahead <= _BEHIND_MAX
+                and ahead * each_us <= room_us
+                # To cancel a task by force ends its worker, and the one that runs there.
+                and self._batches[lease.batch].task_class.goes_together
+                and (best is None or ahead <= len(best.behind))
+            ):
+                best = lease
+        return best
+
+    def _line_follows(self) -> None:
+        """Send the tasks of a window that have waited for a lease, which is in use by now."""
+        for batch in list(self.line.values()):
+            is_single = batch.count == 1 and self._is_window(batch.task_class)
+            lease = self._with_room(batch.task_class) if is_single else None
+            if lease is None:
+                return
+            self.run_on(lease, batch)
 
     def _line_up(self, batch: TaskBatch) -> bool:
         """Have a task wait for a worker that others of this process use; False: it is not worth it.
@@ -169,7 +251,12 @@ class Leases:
 
     def _share(self, task_class: TaskClass) -> None:
         """Somebody waits for a worker that others use: look whether it gets on, ask for another."""
-        self.line_runs = self._are_shared = True
+        self.line_runs, self.has_window = True, False
+        if self.threads or task_class.each_us <= _QUICK_US:
+            self._are_shared = True
+        self._ask_another(task_class)
+
+    def _ask_another(self, task_class: TaskClass) -> None:
         if self._enough:
             self._enough -= 1
         elif task_class.shape not in self.asked:
@@ -199,7 +286,7 @@ class Leases:
             self.run_on(lease, batch)
             return
         self.line[batch.first] = batch
-        self.line_runs = self._has_parts = True
+        self.line_runs = self._is_patient = True
         self._was_slow = False
         if not self.has(task_class.shape) or not (self._enough or task_class.shape in self.asked):
             self._ask(task_class)
@@ -214,12 +301,15 @@ class Leases:
         if count > _FEW:
             self.streak = 0
         if count > len(self.threads) + 1 and count * batch.task_class.each_us > WORTH_A_WORKER_US:
-            for lease in list(self.held.values()):
-                if lease.batch is None:
-                    self._give_back(lease)
-                else:
-                    lease.expired = True
-            self.streak = min(self.streak, 0)
+            self._give_all_back()
+
+    def _give_all_back(self) -> None:
+        for lease in list(self.held.values()):
+            if lease.batch is None:
+                self._give_back(lease)
+            else:
+                lease.expired = True
+        self.streak, self.has_window = min(self.streak, 0), False
 
     def parts(self, task_class: TaskClass, calls: list[bytes]) -> list[list[bytes]]:
         """Divide tasks that were submitted together among leased workers, if that is for them."""
@@ -240,7 +330,8 @@ class Leases:
             self._apart = max(0, self._apart - count)
             return False
         if self.has(shape):
-            return self.line_runs or count <= max(len(self.threads) + 1, self._idle(shape))
+            is_busy = self.line_runs or any(lease.behind for lease in self.held.values())
+            return is_busy or count <= max(len(self.threads) + 1, self._idle(shape))
         if count <= len(self.threads) + 1:
             self.streak += count
         return self.streak >= _SYNC_STREAK
@@ -289,8 +380,11 @@ class Leases:
         return None
 
     def run_on(self, lease: Lease, batch: TaskBatch) -> None:
-        """Have the worker of a lease that is free run a batch."""
-        lease.batch = batch.first
+        """Have the worker of a lease run a batch, behind those that it has."""
+        if lease.batch is None:
+            lease.batch = batch.first
+        else:
+            lease.behind.append(batch.first)
         lease.used = True
         batch.target = lease.worker
         task_class, references = batch.task_class, self._references
@@ -341,10 +435,29 @@ class Leases:
     def done(self, batch: TaskBatch) -> None:
         """A task that went to a leased worker has ended."""
         lease = self.held.get(batch.target or b"")
-        if lease is not None and lease.batch == batch.first:
-            lease.batch = None
+        if lease is not None:
             self._ended += batch.count
-            self._go_on(lease)
+            self._left(lease, batch.first)
+
+    def given_back(self, worker: ProcessId, first: int | None) -> None:
+        """A worker is in a long task, and will not run what lay behind it: this batch, perhaps."""
+        lease = self.held.get(worker)
+        if lease is not None:
+            lease.is_held_up = True
+            if first is not None:
+                self._left(lease, first)
+
+    def _left(self, lease: Lease, first: int) -> None:
+        """A batch is not at its worker any more."""
+        if lease.batch == first:
+            lease.is_held_up = False
+            lease.batch = lease.behind.pop(0) if lease.behind else None
+            if lease.batch is None:
+                self._go_on(lease)
+            if self.line:
+                self._line_follows()
+        elif first in lease.behind:
+            lease.behind.remove(first)
 
     def _go_on(self, lease: Lease) -> None:
         """A lease is free: it goes back, or takes who is first in line."""
@@ -365,7 +478,8 @@ class Leases:
         self.asked.pop(shape, None)
         if worker is None:
             if self.has(shape):
-                self._enough = _ENOUGH
+                self._enough = self._enough_next  # A worker may be about to end what it has.
+                self._enough_next = min(2 * self._enough_next, _ENOUGH_MAX)
             else:
                 self.streak = _REFUSED_STREAK  # Do not ask again with every call.
                 self._send_line(shape)
@@ -373,6 +487,7 @@ class Leases:
         lease = self.held.get(worker)
         if lease is None:
             lease = self.held[worker] = Lease(worker, shape)
+            self._enough, self._enough_next = 0, _ENOUGH_MIN
         if recalled or worker in self._recalled_early:
             lease.recalled = self.turn_runs = True
             self._recalled_early.discard(worker)
@@ -383,8 +498,9 @@ class Leases:
             elif lease.recalled:
                 self._give_back(lease)
         batch = None if lease.recalled or shape in self.asked else self._next(shape)
-        if batch is not None and self._has_parts:
+        if batch is not None and self._is_patient:
             self._ask(batch.task_class)
+        self._line_follows()
 
     def recalled(self, worker: ProcessId, *, busy: bool) -> None:
         """RECALL: give the lease back, at once or after a turn.
@@ -426,8 +542,8 @@ class Leases:
     def look(self) -> None:
         """See after every LINE_S whether those in line get on; if not, the node has them."""
         ended, self._ended = self._ended, 0
-        is_slow = ended < (1 if self._has_parts else _ENDED_MIN)
-        self._has_parts = self._has_parts and bool(self.line)
+        is_slow = ended < (1 if self._is_patient else _ENDED_MIN)
+        self._is_patient = self._is_patient and bool(self.line)
         self.is_quick = self._are_shared and not is_slow
         self._are_shared = False
         if self.held:  # Else the node answers when it can tell, and refuses where tasks are long.
@@ -464,6 +580,7 @@ class Leases:
     def _give_back(self, lease: Lease) -> None:
         # After a turn the next task asks again at once: in the queue it would be in others' way.
         self.streak = _SYNC_STREAK - 1 if lease.expired and lease.recalled else 0
+        self.has_window, self._enough, self._enough_next = False, 0, _ENOUGH_MIN
         gone = (partial(self.held.pop, lease.worker),)
         self._outbox.call(messages.UNLEASE, lease.worker, then=gone)
         batch = self._next(lease.shape)
@@ -490,9 +607,11 @@ class Leases:
         """Complete what an exception has left half done."""
         batches = self._batches
         for lease in list(self.held.values()):
-            batch = batches.get(lease.batch) if lease.batch is not None else None
-            if batch is None or batch.target != lease.worker or not batch.sent:
-                lease.batch = None
+            there = [each for each in batches.values() if each.target == lease.worker and each.sent]
+            lease.behind = [batch.first for batch in there[1:]]
+            lease.batch = there[0].first if there else None
+            if not there:
+                lease.is_held_up = False
                 self._go_on(lease)
         for batch in list(self.line.values()):
             if not self.has(batch.task_class.shape):
@@ -504,10 +623,12 @@ class Leases:
         for worker, lease in self.held.items():
             assert lease.worker == worker
             if lease.batch is None:
+                assert not lease.behind, "tasks lie behind none"
                 assert not lease.expired, "a lease whose turn is over lies idle"
                 assert self._next(lease.shape) is None, "who is in line does not get a free worker"
             else:
-                assert batches[lease.batch].target == worker, "a leased worker runs another's batch"
+                there = [batches[first] for first in (lease.batch, *lease.behind)]
+                assert all(each.target == worker for each in there), "it has another's batch"
         for first, batch in self.line.items():
             assert batches.get(first) is batch, "who is in line has gone"
             assert self.has(batch.task_class.shape), "a line for nothing"

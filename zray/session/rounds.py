@@ -12,7 +12,7 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from zray.protocol.limits import BATCH_TASKS_MAX, ROUND_PART_US, WORTH_A_WORKER_US
+from zray.protocol.limits import BATCH_TASKS_MAX, LEASED_TASK_US, WORTH_A_WORKER_US
 
 if TYPE_CHECKING:
     from .batches import TaskClass
@@ -87,13 +87,13 @@ class Rounds:
         workers = min(count, self._leases.most(task_class.shape, count), *fit)
         if not task_class.goes_together:
             return workers if workers == count else 0
-        if not workers or task_class.each_us > ROUND_PART_US:
+        if not workers or task_class.each_us > LEASED_TASK_US:
             return 0
         work_us = count * task_class.each_us
         share_us = work_us / workers
         if share_us > self.longest_us:
             return 0
-        if share_us <= ROUND_PART_US:
+        if share_us <= LEASED_TASK_US:
             return min(workers, 1 + int(work_us / WORTH_A_WORKER_US))
         # Who is free first gets the next part, which evens out what the tasks really take.
-        return min(count, workers * math.ceil(share_us / ROUND_PART_US)) if is_awaited else 0
+        return min(count, workers * math.ceil(share_us / LEASED_TASK_US)) if is_awaited else 0

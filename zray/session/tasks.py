@@ -215,7 +215,7 @@ class Tasks:
         if self.leases.cancel(number, found):
             return True
         batch = self.batch_of(number)
-        if batch is not None and batch.target is not None and batch.count > 1:
+        if batch is not None and batch.target is not None:
             self.cancelled[number] = found
         return False
 
@@ -376,8 +376,7 @@ class Tasks:
         """So many tasks of a batch have taken so long."""
         batch = self.batches.get(first)
         if batch is not None and count > 0:
-            task_class = batch.task_class
-            task_class.each_us += (busy_us / count - task_class.each_us) * (count / (count + 1))
+            batch.task_class.took(busy_us / count, count)
 
     def _results_again(self, number: int, count: int, outcomes: list[bytes]) -> None:
         """A second execution after a crash: the first outcome stands."""
@@ -502,8 +501,15 @@ class Tasks:
         batch = self.batches.get(first)
         if batch is None or batch.target != worker or not low < high <= batch.count:
             return  # The worker has died since.
-        if low < 1:
-            raise RemoteProtocolError("GIVEN_BACK of the first task of a batch")
+        if low < 1 and (low < 0 or batch.count > 1):
+            raise RemoteProtocolError("GIVEN_BACK of the first of several tasks")
+        if batch.count == 1:
+            batch.sent = False  # Who is cut off from here on has it sent to the node.
+            batch.target = None
+            self.leases.given_back(worker, first)
+            self._send_elsewhere(batch, self.cancelled.pop(first, None))
+            return
+        self.leases.given_back(worker, None)
         calls = msgpack.unpackb(batch.payload)
         for item in range(low, high):
             number = first + item
@@ -513,14 +519,17 @@ class Tasks:
                     batch.task_class, number, 1, MODE_CALLS, packb([calls[item]]), batch.keep
                 )
                 self.batches[number] = single
-                if found is not None:
-                    self.failed(single, 0, found)
-                elif not self.leases.takes(single, alone=False):
-                    self.enqueue(single, 0, 1)
+                self._send_elsewhere(single, found)
         batch.count, batch.payload = low, packb(calls[:low])
         del batch.done[low:]
         if batch.done.find(0) < 0:
             self._finish(batch)
+
+    def _send_elsewhere(self, single: TaskBatch, cancelled: bytes | None) -> None:
+        if cancelled is not None:
+            self.failed(single, 0, cancelled)
+        elif not self.leases.takes(single, alone=False):
+            self.enqueue(single, 0, 1)
 
     def unfinished(self) -> list[list[int]]:
         """Return [first, low, high] of everything the node should have: for RECONCILE."""
