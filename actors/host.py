@@ -206,6 +206,7 @@ class Host:
 
     def _start_actor(self, start: ActorStart) -> None:
         exits.watch()
+        self.runtime.allow_rounds()
         if start.details["isolation"] == "shared":
             if not self.workplace.shared:
                 self.workplace.shared = True

@@ -23,4 +23,4 @@ def in_rounds(rounds: Rounds, now: float) -> None:
     """Have the next tasks of a driver taken for a round, mostly."""
     chance = int(now * 1e7)
     rounds.resources = {"CPU": 20000, "disk": 10000}
-    rounds.expected, rounds.is_awaited = 12 * (chance % 4 > 0), chance % 3 > 0
+    rounds.expected, rounds.is_awaited = 12 * (chance % 4 > 0), lambda: chance % 3 > 0

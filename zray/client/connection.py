@@ -150,11 +150,12 @@ class Client(Sender):
         self.peers.forward = self._forward
         self.session = Session(self.process, self.node, _error_outcome)
         self.session.tasks.leases.threads = self.turns.waiting
-        if self.role == "driver":  # A task's rounds would have the workers that its like need.
-            self.session.tasks.rounds.resources = self.welcome["resources"]
+        rounds = self.session.tasks.rounds
+        rounds.is_awaited = lambda: threading.current_thread() is not self.thread
+        if self.role == "driver":
+            self.allow_rounds()
         if self.welcome["in_cluster"]:
-            self.session.tasks.rounds.longest_us = LEASED_IN_CLUSTER_US
-            self.session.tasks.leases.backlog_us = LEASED_IN_CLUSTER_US
+            rounds.longest_us = self.session.tasks.leases.backlog_us = LEASED_IN_CLUSTER_US
         self.lock.mend = self.session.mend
         self.unsent: tuple[Sized, ...] = (
             *self.session.gathered,
@@ -169,6 +170,10 @@ class Client(Sender):
         self.lifeline_rules[messages.UNPIN] = self._unpin
         self.lifeline_rules[messages.RECLAIM_STORE] = self._reclaim_store
         self.lifeline_rules[messages.RECALL] = self._recall
+
+    def allow_rounds(self) -> None:
+        """Lease workers for rounds of tasks. No task does: others like it need these workers."""
+        self.session.tasks.rounds.resources = self.welcome["resources"]
 
     @property
     def job(self) -> bytes:

@@ -248,8 +248,6 @@ class Gets(Client):
                 self._raise_first(keys)
             if _ELSEWHERE in kinds:
                 return False
-            rounds = self.session.tasks.rounds
-            rounds.is_awaited = rounds.expected > 0
             self.await_keys(keys, timeout_s, alarm=alarm)
             if alarm.rang():
                 self._raise_first(keys)

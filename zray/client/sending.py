@@ -232,7 +232,3 @@ class Sender:
         """
         self._calls_each_once = count <= _EACH_ONCE_MAX and not self._calls_again
         self._calls_again = False
-        tasks = self.session.tasks
-        if not tasks.batches:
-            with self.lock:
-                tasks.rounds.waited()

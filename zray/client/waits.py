@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from zray.protocol.purposes import Purpose
 from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.session.session import Watch
+from zray.signals.locks import whole
 
 if TYPE_CHECKING:
     from zray.client.runtime import Runtime
@@ -130,6 +131,9 @@ def split(
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
     left, in_time = timeout_s, True
     positions = wait.ready_at() if wait.may_be_over() else []
+    if len(positions) < num_returns and client.session.tasks.are_open_and_quick():
+        _read_first(client)
+        positions = wait.ready_at()
     while in_time and len(positions) < num_returns:
         in_time = wait.enough(left)
         positions = wait.ready_at()
@@ -138,6 +142,17 @@ def split(
         distinct.difference_update([keys[position] for position in positions])
         client.left_by_wait[:] = [(_others(keys, positions), distinct)]
     return [refs[position] for position in positions], _others(refs, positions)
+
+
+@whole
+def _read_first(client: Runtime) -> None:
+    """Take in what has come before a wait sends the tasks that have gathered: none may be needed.
+
+    Who submits another one for each that ends would else send ever fewer at a time.
+    """
+    locks = (client.lock, client.send_lock, client.io_lock)
+    if not (client.closed or any(lock._is_owned() for lock in locks)):
+        client.read_pending()
 
 
 class _Wait:

@@ -22,7 +22,6 @@ from zray.protocol.limits import (
     LEASED_TASK_US,
     PROTOCOL_VERSION,
     TASK_ESTIMATE_US,
-    WORTH_A_WORKER_US,
 )
 from zray.protocol.packing import packb
 from zray.signals.steps import called, run_all
@@ -171,7 +170,8 @@ class Leases:
             if self._is_window(task_class) and not self._apart:
                 return self._in_window(batch)
             return self._line_up(batch)
-        if not alone and (self._apart or task_class.each_us > LEASED_TASK_US):
+        longest_us = _QUICK_US if self._apart else LEASED_TASK_US
+        if not alone and task_class.each_us > longest_us:
             self._apart = max(0, self._apart - 1)
             return False  # A lease would only be in the way of those that the node has.
         self.streak += _ALONE if alone else 1
@@ -300,7 +300,7 @@ class Leases:
         count = batch.count
         if count > _FEW:
             self.streak = 0
-        if count > len(self.threads) + 1 and count * batch.task_class.each_us > WORTH_A_WORKER_US:
+        if count > len(self.threads) + 1 and count * batch.task_class.each_us > 2 * _QUICK_US:
             self._give_all_back()
 
     def _give_all_back(self) -> None:

@@ -1,4 +1,4 @@
-"""Rounds: some tasks of one function, a wait for all of them, and the same again.
+"""Rounds: some tasks of one function at a time, and the same again when all have ended.
 
 What    That is the step of most programs that learn. Rounds notices it, and divides the next tasks
         among leased workers: one message to each, and one back. Through the node each task would
@@ -9,7 +9,7 @@ Never   reads a clock: workers say with their results how long tasks have taken.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from zray.protocol.limits import BATCH_TASKS_MAX, LEASED_TASK_US, WORTH_A_WORKER_US
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from .leases import Leases
 
 _STREAK = 3
+_MESSAGES_MAX = 3
+"""Who submits so slowly that a round leaves in more has its first tasks run meanwhile."""
 _PAUSE_MIN, _PAUSE_MAX = 4, 1024
 """Rounds that go to the node after one that got no lease, or could not keep it."""
 
@@ -38,30 +40,35 @@ class Rounds:
         """Of a round, for each worker. A longer one is for the node."""
         self.expected = 0
         """The next tasks are a round of so many, it seems: the first need not leave by itself."""
-        self.is_awaited = False
-        """Set by the shell: a thread is about to wait for them, and will see to those in line."""
+        self.is_awaited: Callable[[], bool] = bool
+        """Set by the shell: whether the program waits, and so will see to what is in line."""
         self._task_class: TaskClass | None = None
         self._count = 0
-        """Tasks since the last wait for all; more than a batch has where they were of all sorts."""
+        """Tasks since none was under way; more than a batch has where they are no round."""
+        self._messages = 0
         self._was_divided = False
         self._streak = 0
         self._pause = _PAUSE_MIN
 
     def submitted(self, task_class: TaskClass, count: int) -> None:
-        """Tasks leave, in whatever way."""
-        is_alike = not self._count or task_class is self._task_class
-        self._count = self._count + count if is_alike else BATCH_TASKS_MAX
-        self._task_class, self.expected, self.is_awaited = task_class, 0, False
+        """Tasks leave together, in whatever way."""
+        if not self._count:
+            self._task_class, self._count, self._messages, self.expected = task_class, count, 1, 0
+        elif task_class is self._task_class and self._messages < _MESSAGES_MAX:
+            self._count += count
+            self._messages += 1
+        else:
+            self._count = BATCH_TASKS_MAX
 
-    def waited(self) -> None:
-        """A thread has waited for several outcomes together, and no task is under way any more."""
+    def ended(self) -> None:
+        """No task is under way any more."""
         task_class, count = self._task_class, self._count
-        if task_class is None or not count:
-            return  # These were calls of actors.
         was_divided, self._was_divided, self._count = self._was_divided, False, 0
-        if not self._parts_of(task_class, count, is_awaited=True):
-            self._streak = min(self._streak, 0)
-        elif was_divided and not self._leases.count(task_class.shape):
+        if count < 2 or task_class is None or not self._parts_of(task_class, count, True):
+            if self._streak > 0:
+                self._streak = 0
+            return
+        if was_divided and not self._leases.count(task_class.shape):
             self._streak, self._pause = -self._pause, min(2 * self._pause, _PAUSE_MAX)
         else:
             self._streak += 1
@@ -69,19 +76,18 @@ class Rounds:
                 self._pause = _PAUSE_MIN
         self.expected = count if self._streak >= _STREAK else 0
 
-    def parts(self, task_class: TaskClass, calls: list[bytes]) -> list[list[bytes]]:
+    def parts(self, task_class: TaskClass, count: int) -> list[slice]:
         """Divide the tasks of an expected round among workers; none where they are no round."""
-        count = len(calls)
-        parts = self._parts_of(task_class, count, is_awaited=self.is_awaited)
-        if not parts or task_class.open_inputs:
-            return []
-        self._was_divided = True
-        return [calls[count * at // parts : count * (at + 1) // parts] for at in range(parts)]
+        parts = self._parts_of(task_class, count, self.is_awaited())
+        self._was_divided = parts > 0
+        return [slice(count * at // parts, count * (at + 1) // parts) for at in range(parts)]
 
-    def _parts_of(self, task_class: TaskClass, count: int, *, is_awaited: bool) -> int:
+    def _parts_of(self, task_class: TaskClass, count: int, is_awaited: bool) -> int:
         """Return into how many parts so many tasks are divided; 0: they are for the node."""
         if not (1 < count < BATCH_TASKS_MAX and task_class.may_lease and self.resources):
             return 0
+        if self._leases.threads:
+            return 0  # Each of them waits for its own task.
         needs: dict[str, int] = task_class.spec[2]
         fit = (self.resources.get(name, 0) // units for name, units in needs.items() if units)
         workers = min(count, self._leases.most(task_class.shape, count), *fit)

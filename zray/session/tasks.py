@@ -16,7 +16,7 @@ import msgpack
 from zray.errors import RemoteProtocolError
 from zray.protocol import messages
 from zray.protocol.ids import ObjectId, ProcessId, return_number
-from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX
+from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORTH_A_WORKER_US
 from zray.protocol.packing import pack_bytes, packb
 
 from .batches import MODE_CALLS, MODE_MAP, TaskBatch, TaskClass
@@ -133,11 +133,33 @@ class Tasks:
             batch = self.batches.get(first)
             if batch is None:  # Else whoever made it was cut off.
                 classes, calls, keeps, inputs = zip(*tasks, strict=True)
+                parts = self._parts_of_round(classes[0], len(tasks), inputs[0])
+                if parts:
+                    self._ready_round(classes[0], first, parts, calls, keeps)
+                    continue
                 payload = pack_bytes(calls)
                 batch = TaskBatch(classes[0], first, len(tasks), MODE_CALLS, payload, [*keeps])
                 batch.inputs = inputs[0]
                 self._add(batch)
             self.ready.left(first, batch.count)
+
+    def _ready_round(
+        self,
+        task_class: TaskClass,
+        first: int,
+        parts: list[slice],
+        calls: Sequence[bytes],
+        keeps: Sequence[object],
+    ) -> None:
+        """Divide tasks among leased workers whose arguments have come: new weights, mostly."""
+        self.rounds.submitted(task_class, len(calls))
+        for part in parts:
+            number, count = first + part.start, part.stop - part.start
+            payload, keep = pack_bytes(calls[part]), [*keeps[part]]
+            batch = TaskBatch(task_class, number, count, MODE_CALLS, payload, keep)
+            self.batches[number] = batch
+            self.leases.takes_part(batch)
+            self.ready.left(number, count)
 
     def map_batch(
         self, task_class: TaskClass, items: bytes, count: int, keep: list[object]
@@ -188,11 +210,22 @@ class Tasks:
 
     def _close_round(self, task_class: TaskClass) -> bool:
         """Divide the open tasks among leased workers; False: they are no round after all."""
-        parts = [] if self.batches else self.rounds.parts(task_class, task_class.open_calls)
+        calls = task_class.open_calls
+        parts = self._parts_of_round(task_class, len(calls), task_class.open_inputs)
         if parts:
-            for batch in self._batches_of(task_class, parts):
+            for batch in self._batches_of(task_class, [calls[part] for part in parts]):
                 self.leases.takes_part(batch)
         return bool(parts)
+
+    def _parts_of_round(
+        self, task_class: TaskClass, count: int, inputs: Sequence[ObjectId]
+    ) -> list[slice]:
+        is_round = self.rounds.expected and not (self.batches or inputs)
+        return self.rounds.parts(task_class, count) if is_round else []
+
+    def are_open_and_quick(self) -> bool:
+        """Whether tasks wait to be sent that take less than their message does (any thread)."""
+        return any(each.each_us < WORTH_A_WORKER_US for each in list(self.open.values()))
 
     def _are_of_threads(self, classes: list[TaskClass]) -> bool:
         """Whether open tasks may each be that of a thread that waits for it."""
@@ -271,7 +304,8 @@ class Tasks:
     def _add(self, batch: TaskBatch) -> None:
         alone = not self.batches
         self.batches[batch.first] = batch
-        self.rounds.submitted(batch.task_class, BATCH_TASKS_MAX)  # These are never a round.
+        count = batch.count if batch.mode == MODE_CALLS else BATCH_TASKS_MAX  # A map is no round.
+        self.rounds.submitted(batch.task_class, count)
         self._send(batch, alone=alone, by_itself=alone)
 
     def _send(self, batch: TaskBatch, *, alone: bool, by_itself: bool) -> None:
@@ -429,6 +463,8 @@ class Tasks:
         batch.keep = []
         batch.payload = b""
         del self.batches[batch.first]
+        if not self.batches:
+            self.rounds.ended()
 
     def failed(self, batch: TaskBatch, item: int, outcome_bytes: bytes) -> None:
         """End one item with an error outcome."""

@@ -31,7 +31,7 @@ def client() -> Iterator[Client]:
 
 def begin(client: Client, count: int, task_class: TaskClass | None = None, *, waits=True) -> int:
     """Submit the tasks of a round; returns the first number."""
-    client.tasks.rounds.is_awaited = waits
+    client.tasks.rounds.is_awaited = lambda: waits
     return client.submit(count, task_class).first
 
 
@@ -42,7 +42,6 @@ def end(client: Client, each_us: int = 500) -> None:
         batch = next(each for each in tasks.batches.values() if each.sent)
         tasks.timed(batch.first, batch.count, each_us * batch.count)
         client.arrive(batch, 0, *[ONE] * batch.count * batch.task_class.returns)
-    tasks.rounds.waited()
 
 
 def repeat(client: Client, count: int, each_us: int = 500, task_class=None, times: int = 3) -> None:
@@ -221,3 +220,28 @@ def test_as_many_tasks_as_there_are_idle_leases_get_one_each(client: Client) -> 
     leased(client, each_us=50_000)
     client.submit(2)
     assert left(client) == [(WORKER, 1), (OTHER, 1)]
+
+
+def test_tasks_whose_arguments_come_together_are_a_round(client: Client) -> None:
+    leased(client)
+    first = client.tasks.take_numbers(6)
+    for at in range(6):
+        client.tasks.submit_numbered(client.plain, first + at, b"arguments", at, ())
+    client.tasks.close_ready()
+    assert left(client) == [(WORKER, 3), (OTHER, 3)]
+    assert [batch.keep for batch in client.tasks.batches.values()] == [[0, 1, 2], [3, 4, 5]]
+    assert not client.tasks.ready
+
+
+def test_tasks_that_leave_one_after_the_other_are_no_round(client: Client) -> None:
+    for _ in range(5):
+        for _ in range(4):
+            client.submit(2)
+        end(client)
+    assert not client.tasks.rounds.expected
+
+
+def test_tasks_of_several_threads_are_no_round(client: Client) -> None:
+    client.tasks.leases.threads = ["one waits"]
+    repeat(client, 9, times=5)
+    assert not client.tasks.rounds.expected
