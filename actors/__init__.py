@@ -27,6 +27,7 @@ Map (P = pure machine: events in, commands out; S = shell: sockets, files, proce
     math_threads.py  S  how many threads numpy and torch compute with
     forked.py        S  ends a copy of the worker that comes back out of a task
     interrupts.py    S  KeyboardInterrupt in a cancelled task, and nowhere else
+    long_tasks.py    S  what lies behind a long task of a lease holder goes back
     actor_runner.py  S  actors: birth, calls in order, cancels, the end
     call_runner.py   S  one call of an actor, in whichever thread, and its reply
     floor.py         S  actors with journals that share a worker: which of them runs

@@ -120,16 +120,18 @@ class Host:
         self.workplace.furnish()
         workplace, runtime, actors = self.workplace, self.runtime, self.actors
         items, stretch, values = self.queue.items, workplace.events.stretch, workplace.values
-        values.keeper = workplace.main_thread
+        values.keeper, values.wake_keeper = workplace.main_thread, self._wake_to_look
         unread, has_work, unfinished = runtime.inbox.kept, partial(bool, items), printing.unfinished
         while workplace.exiting is None:
             if unread and workplace.is_full:
                 workplace.await_room()
                 continue
             if actors.loop is not None and not workplace.shared:
+                values.wake_keeper = None
                 actors.loop.serve(self.perform)
                 break
             if workplace.shared:
+                values.wake_keeper = None
                 self._serve_shared(substitute=False)
                 break
             if not items:
@@ -162,6 +164,10 @@ class Host:
             self.perform(item)
             workplace.linger(stretch)
         return self._finish()
+
+    def _wake_to_look(self) -> None:
+        self.queue.items.append(None)  # Whoever waits for work looks.
+        self.workplace.wake_main()
 
     def _next_calls(self) -> list[bytes]:
         """Return the arguments of what the calling thread is to run next."""

@@ -83,6 +83,8 @@ class Values:
         """For arguments from other nodes, since somebody set it to zero."""
         self.keeper = 0
         """The thread that calls look_through() now and then: what others use is not kept."""
+        self.wake_keeper: Callable[[], None] | None = None
+        """Unless this has it do so, where it may wait for work."""
         self._seen: dict[bytes, None] = {}
         """Objects that calls have had as arguments of late: which comes again is kept."""
         self._endings = outcome.Endings()
@@ -152,14 +154,24 @@ class Values:
         brought = self.bring(filled) if len(filled) > 1 and self._lacks(filled) else None
         try:
             for position, (identity, found) in filled.items():
-                if type(position) is int:
+                if type(position) is not int:
+                    kwargs[position] = self.fetch(identity, found, writable)
+                elif position >= 0:
                     args[position] = self.fetch(identity, found, writable)
                 else:
-                    kwargs[position] = self.fetch(identity, found, writable)
+                    self._came_along(identity, found)
         finally:
             if brought:
                 self.runtime.garbage.extend(brought)
         return [args, kwargs] if kwargs else tuple(args)
+
+    def _came_along(self, identity: bytes, found: bytes) -> None:
+        """A ref inside of the arguments has brought its value."""
+        references = self.runtime.session.references
+        with self.runtime.lock:
+            key = references.key_of(identity)
+            if references.is_shared(key):
+                references.came_along(key, found)
 
     def _lacks(self, filled: dict[Any, Any]) -> bool:
         """Whether a call takes an object in a node's memory that is not kept for this thread."""
@@ -244,10 +256,24 @@ class Values:
                 runtime.await_keys([key], None, Purpose.ARGUMENT)
                 known = runtime.results[key]
                 self.waited_s += time.monotonic() - started
+            if part is None and known[0] == _STORED and identity in self.kept:
+                return self._read_kept(identity, key, known, writable, decode)
             return self._read(key, known, writable, decode, part)
         finally:
-            if get_ident() != self.keeper or not self._keep(identity):
+            may_keep = get_ident() == self.keeper or self.wake_keeper is not None
+            if not (may_keep and self._keep(identity)):
                 runtime.garbage.append(key)
+
+    def _read_kept(
+        self, identity: bytes, key: Key, known: bytes, writable: bool, decode: Callable[..., Any]
+    ) -> Any:
+        """Read through the view that calls share, in a thread that has a reference of its own."""
+        objects = self.runtime.objects
+        try:
+            return objects.value_again(key, known, writable=writable, decode=decode)
+        finally:
+            if identity not in self.kept:  # It was given up meanwhile: nobody would close the view.
+                objects.kept_views.pop(key, None)
 
     def _read(
         self,
@@ -289,7 +315,9 @@ class Values:
             if identity in self.kept:
                 return False  # It has one already.
             self.kept[identity] = self.has_more = True
-            return True
+        if self.wake_keeper is not None and get_ident() != self.keeper:
+            self.wake_keeper()
+        return True
 
     def _came_before(self, identity: bytes) -> bool:
         if identity in self._seen:
@@ -332,8 +360,8 @@ class Values:
                     if self._parcel is not None and self._parcel.identity == identity:
                         self._close_parcel()
                     key = runtime.session.references.key_of(identity)
-                    runtime.objects.kept_views.pop(key, None)
                     del self.kept[identity]
+                    runtime.objects.kept_views.pop(key, None)
                     runtime.garbage.append(key)
 
     def _hold(self, key: Any, identity: bytes) -> bytes:

@@ -242,14 +242,14 @@ def restore(identity: bytes, found: bytes | None = None) -> ObjectRef[Any]:
 def _send(ref: ObjectRef[Any], refs: list[Any]) -> tuple[Any, ...]:
     """Pickle a ref as part of a value, which keeps its object while it travels."""
     ref.travel_in(refs)
-    found = ref.client.session.references.along(ref.key)
+    found = ref.client.session.references.along(ref.key, len(refs))
     return restore, (ref.id,) if found is None else (ref.id, found)
 
 
 def _write(ref: ObjectRef[Any], refs: list[Any]) -> bytes:
     """Do the same without a pickler."""
     ref.travel_in(refs)
-    found = ref.client.session.references.along(ref.key)
+    found = ref.client.session.references.along(ref.key, len(refs))
     if found is None:
         return b"%bC\x10%b\x85R" % (REF, ref.id)
     return b"%bC\x10%bB%b%b\x86R" % (REF, ref.id, len(found).to_bytes(4, "little"), found)

@@ -55,7 +55,7 @@ def merge(left: Any, right: Any, seconds: float) -> Any:
 
 @zray.remote
 class Stage:
-    """One of a line, a worker of a parameter server, or that server."""
+    """One of a line, a worker of a parameter server, that server, or a learner."""
 
     def work(self, array: Any, seconds: float) -> Any:
         """Return another array like this one."""
@@ -65,6 +65,10 @@ class Stage:
     def apply(self, *gradients: Any) -> Any:
         """Return the next weights."""
         return sum(gradients)
+
+    def learn(self, *rollouts: Any) -> Any:
+        """Return a policy of 40 kB."""
+        return np.full(5000, float(len(rollouts)))
 
 
 def _rollouts(numbers: int, steps: int, seconds: float) -> None:
@@ -77,6 +81,20 @@ def _rollouts(numbers: int, steps: int, seconds: float) -> None:
             weights = zray.put(np.full(numbers, float(step)))
         running.append(rollout.remote(weights, seconds))
     zray.get(running)
+
+
+def _rounds(steps: int, seconds: float) -> None:
+    for step in range(steps // UNDER_WAY):
+        weights = zray.put(np.full(5000, float(step)))
+        zray.get([rollout.remote(weights, seconds) for _ in range(UNDER_WAY)])
+
+
+def _with_learner(learner: Any, steps: int, seconds: float) -> None:
+    weights = learner.learn.remote()
+    for _ in range(steps // UNDER_WAY):
+        rollouts = [rollout.remote(weights, seconds) for _ in range(UNDER_WAY)]
+        weights = learner.learn.remote(*rollouts)
+    zray.get(weights)
 
 
 def _parameter_server(actors: list[Any], steps: int, seconds: float) -> None:
@@ -122,6 +140,8 @@ def _programs() -> Iterator[Program]:
     actors = [stage.remote() for _ in range(1 + NUM_CPUS)]
     yield Program("rollouts with wait, new weights of 40 kB", partial(_rollouts, 5000))
     yield Program("the same, of 800 kB", partial(_rollouts, 100_000))
+    yield Program("rounds of eight rollouts, new weights of 40 kB", _rounds)
+    yield Program("the same, with an actor that makes them", partial(_with_learner, actors[0]))
     yield Program("parameter server, two workers, 80 kB", partial(_parameter_server, actors))
     yield Program("tree that sums arrays of 8 kB", _tree)
     yield Program("line of three actors, arrays of 8 kB", partial(_line, actors))

@@ -14,6 +14,7 @@ import dataclasses
 import inspect
 import threading
 from collections.abc import Callable, Generator, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -280,6 +281,18 @@ def _with_refs(weights: Any) -> Iterator[Variation]:
         _all(lambda i: look_inside.remote([zray.put(i)])),
         0.25,
     )
+    yield Variation(
+        "a task's ref in a list, and get() in another",
+        14.0,
+        _all(lambda i: look_inside.remote([same.remote(i)])),
+        0.25,
+    )
+    yield Variation("rounds of 64 tasks with these weights", 4.0, partial(_rounds, weights))
+
+
+def _rounds(weights: Any, count: int) -> None:
+    for _ in range(count // 64):
+        zray.get([second.remote(weights, item) for item in range(64)])
 
 
 def _variations() -> Iterator[Variation]:

@@ -1,7 +1,6 @@
 """Rounds of tasks, which leased workers run: all that holds for tasks holds for these."""
 
 import os
-import time
 
 import numpy as np
 import pytest
@@ -37,8 +36,7 @@ def with_one(does, at, count=8):
 
 
 def appears(path):
-    while not path.exists():
-        time.sleep(0.001)
+    wait_until(path.exists, 120)
 
 
 def test_rounds_pass_the_node_by(monkeypatch):
@@ -121,3 +119,25 @@ def test_an_actor_gets_its_cpu_while_rounds_go_on():
 
     wait_until(another, what="the actor")
     in_rounds()
+
+
+def test_threads_of_an_actor_each_read_the_weights_as_they_were_and_give_them_up():
+    @zray.remote(max_concurrency=4)
+    class Threaded:
+        def spoil(self, weights):
+            first = float(weights[0])
+            weights[0] = -1
+            return first
+
+    actor = Threaded.remote()
+    weights = zray.put(np.full(100_000, 7.0))
+    identity = weights.hex()
+    assert zray.get([actor.spoil.remote(weights) for _ in range(500)]) == [7.0] * 500
+    assert identity in str(ask("objects"))
+    del weights
+
+    def is_gone():
+        current.runtime().flush()
+        return identity not in str(ask("objects"))
+
+    wait_until(is_gone, what="the end of the weights")

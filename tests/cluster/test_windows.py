@@ -10,19 +10,20 @@ from tests.waiting import wait_until
 from zray import current
 
 pytestmark = pytest.mark.usefixtures("node")
+STEP_S = 0.001
+"""Longer than tasks that leave together, and shorter than those that are for the node."""
 
 
 @zray.remote
 def step(value, does=None):
-    time.sleep(0.001)
+    time.sleep(STEP_S)
     if does is not None:
         does()
     return value
 
 
 def appears(path):
-    while not path.exists():
-        time.sleep(0.001)
+    wait_until(path.exists, 120)
 
 
 def on_leases():

@@ -102,7 +102,7 @@ class Duties:
         self._looks_again_at: float | None = None
         self._turn_ends_at: float | None = None
         self._line_at: float | None = None
-        """When to look at the line for a lease."""
+        """When to look at the line for a lease, and at tasks that linger."""
         self._last_sweep = 0.0
 
     # -- what callers ask for ------------------------------------------------------------------
@@ -150,7 +150,7 @@ class Duties:
         if leases.turn_runs and self._turn_ends_at is None:
             self._turn_ends_at = time.monotonic() + LEASE_TURN_S
             self.client.wake.set()
-        if leases.line_runs and self._line_at is None:
+        if (leases.line_runs or session.lingering.tasks) and self._line_at is None:
             self._line_at = time.monotonic() + LINE_S
             self.client.wake.set()
 
@@ -204,6 +204,7 @@ class Duties:
     def end_turn(self) -> None:
         """Do what is due by now, and send all that has gathered: the turn of a loop ends."""
         self.armed = 0  # Before the look: whoever adds something from here on wakes us.
+        self.obeyed()
         self.duties()
         if any(self.client.unsent):
             self.client.flush()
@@ -222,8 +223,11 @@ class Duties:
             client.flush()
         if self._line_at is not None and now >= self._line_at:
             with client.lock:
-                session.tasks.leases.look()
-            self._line_at = now + LINE_S if session.tasks.leases.line_runs else None
+                if session.tasks.leases.line_runs:
+                    session.tasks.leases.look()
+                session.lingering.look()
+            goes_on = session.tasks.leases.line_runs or session.lingering.tasks
+            self._line_at = now + LINE_S if goes_on else None
             client.flush()
         if self._due_at is not None and now >= self._due_at:
             self._due_at = None

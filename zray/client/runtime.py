@@ -239,7 +239,9 @@ class Runtime(Gets):
         """Submit a task, or hold it back until its arguments are here. Needs the session's lock."""
         session = self.session
         if not packed.slots:
-            return session.tasks.submit(task_class, packed.blob, packed.keep)
+            inside = [ref.key for ref in packed.inside] if packed.inside else None
+            number = session.linger(task_class, packed.blob, inside, packed.keep) if inside else 0
+            return number or session.tasks.submit(task_class, packed.blob, packed.keep)
         ready = session.arguments_ready(packed.blob, packed.slots)
         if ready is not None:
             return session.tasks.submit(task_class, ready[0], packed.keep, ready[1])
@@ -451,7 +453,8 @@ class Runtime(Gets):
         if type(value) is ObjectRef and not kwargs and self.before_passing is None:
             shared = self._shared.get(value.key)
             if shared is not None and (ready := with_shared(self, args, shared)) is not None:
-                number = self._send_call(route, method, returns, ready, None, (keep, args), retries)
+                both = keep, value if len(shared.places) == 1 else args
+                number = self._send_call(route, method, returns, ready, None, both, retries)
                 if not self.origins.is_crowded():
                     self.origins.called(number, (route.actor, method), shared.keys)
                 return number

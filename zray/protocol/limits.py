@@ -12,6 +12,8 @@ INLINE_BYTES_MAX = 64 * 1024
 
 ALONG_BYTES_MAX = 512
 """A value up to this size travels with its ref inside of other values: nobody asks the node."""
+ALONG_FIRST_REFS_MAX = 4
+"""Of so many refs in a value any inline value does, the first time: the node gets a copy too."""
 COPIED_VALUE_BYTES_MIN = 2 * 1024
 """A smaller value is copied into the arguments of calls however many take its ref."""
 COPIED_BYTES_MAX = 256 * 1024

@@ -107,6 +107,7 @@ def arguments(blob: bytes, filled: dict[Any, Any]) -> bytes:
     """Arguments of which some, by position or name, are [object id, outcome] pairs.
 
     Where all of them lie in a part of an object, these are [object id, outcome, begin, bytes].
+    Negative positions have values of refs that are inside of the arguments.
     Small values are simply written among the others where that can be.
     """
     if len(filled) <= _WRITTEN_MAX and blob[:2] == START:
@@ -115,6 +116,11 @@ def arguments(blob: bytes, filled: dict[Any, Any]) -> bytes:
             return written
     packed: bytes = packb((blob, filled))
     return _ARGUMENTS + packed
+
+
+def is_inside(position: int | str) -> bool:
+    """Whether what is filled in there is no argument, but the value of a ref inside of one."""
+    return type(position) is int and position < 0
 
 
 def ending(filled: Mapping[Any, Any]) -> bytes:

@@ -121,6 +121,11 @@ class HeldTask:
         """For people who ask what waits."""
         return self.number, 1, self.task_class.spec[1], b""
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it has neither left nor ended."""
+        return self.number in self.session.held_tasks
+
     def complete(self, arguments: bytes) -> None:
         """All arguments are here."""
         session, number = self.session, self.number

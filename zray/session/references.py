@@ -15,7 +15,7 @@ from operator import itemgetter
 
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import ObjectId, ProcessId, number_of, object_id, owner_of, task_number_of
-from zray.protocol.limits import ALONG_BYTES_MAX
+from zray.protocol.limits import ALONG_BYTES_MAX, ALONG_FIRST_REFS_MAX
 from zray.protocol.purposes import Purpose
 from zray.signals.steps import at_once, called, run_all
 
@@ -141,11 +141,18 @@ class References:
             if not told:
                 self.unheard.came(key, cause)
 
-    def along(self, key: Key) -> bytes | None:
-        """Return the value that is to travel with a reference; None: its reader asks the node."""
+    def along(self, key: Key, nth: int = 1) -> bytes | None:
+        """Return the value that is to travel with a reference; None: its reader asks the node.
+
+        Args:
+            key: of its object.
+            nth: which of the references in one value it is.
+        """
         found = self.results.get(key)
-        is_small = found is not None and len(found) <= ALONG_BYTES_MAX and found[0] in _VALUES
-        return found if is_small else None
+        if found is None or found[0] not in _VALUES:
+            return None
+        is_first = nth <= ALONG_FIRST_REFS_MAX and not self.is_shared(key)
+        return found if is_first or len(found) <= ALONG_BYTES_MAX else None
 
     def came_along(self, key: Key, found: bytes) -> None:
         """A reference that was just restored has brought its value."""

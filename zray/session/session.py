@@ -31,6 +31,7 @@ from zray.signals.steps import at_once
 from .actors import DEAD, ActorCall, ActorCalls, ActorRoute
 from .batches import TaskBatch, TaskClass
 from .held import Complete, Held, HeldActorCall, HeldCall, HeldTask, Whose, level_of
+from .lingering import Lingering
 from .outbox import Outbox
 from .references import Key, References
 from .shared_argument import SharedArguments, Slots, Taken, inputs_in
@@ -82,6 +83,7 @@ class Session:
         """Set by the shell before it hands over what may have to wait, and asks for how long."""
         self.held_tasks: dict[int, HeldTask] = {}
         """Tasks that wait for their arguments, by number."""
+        self.lingering = Lingering(self.references)
         self.callbacks: dict[Key, list[Callable[[], None]]] = {}
         self.watches: list[Watch] = []
         self.references.waiting = (self.held, self.callbacks, self.watches)
@@ -186,16 +188,20 @@ class Session:
         positions = held.slots.get(key)
         if positions is None:
             return None
-        if found[0] == outcome.ERROR:
-            self.references.unheard.dismiss(key)  # What takes it as an argument fails, and tells.
-            if held.fail is not None:
-                held.fail(found)
-                held.slots.clear()
-                return None
-        is_copied = len(found) >= COPIED_VALUE_BYTES_MIN
-        named = self._as_argument(key, found, held.whose[3] if is_copied else b"")
-        for position in positions:
-            held.filled[position] = named
+        if outcome.is_inside(positions[0]):
+            if found[0] == outcome.PICKLE or found[0] == outcome.BLOB:
+                held.filled[positions[0]] = self.references.id_of(key), found
+        else:
+            if found[0] == outcome.ERROR:
+                self.references.unheard.dismiss(key)  # What takes it fails, and tells.
+                if held.fail is not None:
+                    held.fail(found)
+                    held.slots.clear()
+                    return None
+            is_copied = len(found) >= COPIED_VALUE_BYTES_MIN
+            named = self._as_argument(key, found, held.whose[3] if is_copied else b"")
+            for position in positions:
+                held.filled[position] = named
         if len(held.slots) == 1:  # Forgotten last, so that whoever is cut off comes here again.
             held.complete(outcome.arguments(held.blob, held.filled))
         del held.slots[key]
@@ -354,6 +360,18 @@ class Session:
         level = level_of(self.held_tasks, slots)
         number = self.tasks.held_numbers.take(task_class, level)
         self.submit_held(task_class, number, blob, slots, keep, level)
+        return number
+
+    def linger(self, task_class: TaskClass, blob: bytes, inside: list[Key], keep: object) -> int:
+        """Hold a task while values of refs inside are about to come; returns its number, else 0."""
+        slots = self.lingering.slots_for(inside)
+        if not slots:
+            return 0
+        level = level_of(self.held_tasks, slots)
+        number = self.tasks.held_numbers.take(task_class, level)
+        held = HeldTask(self, task_class, number, blob, slots, keep, level)
+        self.lingering.tasks[number] = self.held_tasks[number] = held
+        self._hold(held)
         return number
 
     def submit_held(

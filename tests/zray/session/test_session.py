@@ -219,7 +219,9 @@ def test_what_a_dead_worker_has_made_for_a_task_that_runs_again_waits_for_its_ou
     number = client.submit()
     client.handle(NODE, messages.LEFT_BEHIND, [object_id(ME, number)])
     assert not client.sent(messages.RELEASE), "the next execution has registered it again, perhaps"
-    client.handle(WORKER, messages.RESULTS, number, 0, 1, False, 0, payloads=(msgpack.packb([again]),))
+    client.handle(
+        WORKER, messages.RESULTS, number, 0, 1, False, 0, payloads=(msgpack.packb([again]),)
+    )
     is_kept = again[0] == outcome.STORED
     given_up = {each for _deltas, voided in client.sent(messages.RELEASE) for each in voided}
     assert given_up == (set() if is_kept else {object_id(ME, number)})

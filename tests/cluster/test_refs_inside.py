@@ -1,0 +1,66 @@
+"""Tasks that get refs inside of their arguments, made a moment before."""
+
+import os
+
+import numpy as np
+import pytest
+
+import zray
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.usefixtures("node")
+
+
+@zray.remote
+def make(value):
+    return value() if callable(value) else value
+
+
+@zray.remote
+def read(refs, more=None):
+    return os.getpid(), zray.get(refs), more
+
+
+def test_a_thousand_of_them_need_few_workers():
+    zray.get([read.remote([make.remote(at)]) for at in range(4)])
+    done = zray.get([read.remote([make.remote(at), make.remote(-at)]) for at in range(1000)])
+    assert [values for _pid, values, _more in done] == [[at, -at] for at in range(1000)]
+    assert len({pid for pid, *_rest in done}) < 60
+
+
+@pytest.mark.parametrize("numbers", [10, 5000, 100_000])
+@pytest.mark.parametrize("is_ready", [False, True])
+def test_each_gets_its_values_beside_its_other_arguments(numbers, is_ready):
+    made = [make.remote(np.full(numbers, at)) for at in range(40)]
+    if is_ready:
+        zray.wait(made, num_returns=len(made))
+    refs = [read.remote([each], more=np.full(numbers, -at)) for at, each in enumerate(made)]
+    for at, (_pid, (value,), more) in enumerate(zray.get(refs)):
+        assert (value == at).all()
+        assert (more == -at).all()
+
+
+def test_one_runs_although_its_ref_is_of_a_task_that_waits_for_it(tmp_path):
+    sign = tmp_path / "sign"
+
+    def after_sign():
+        wait_until(sign.exists)
+        return "made"
+
+    @zray.remote
+    def touch(refs):
+        sign.touch()
+        return zray.get(refs)
+
+    assert zray.get(touch.remote([make.remote(after_sign)]), timeout=30) == ["made"]
+
+
+def test_one_whose_ref_is_an_error_runs_and_may_catch_it():
+    @zray.remote
+    def catch(refs):
+        try:
+            return zray.get(refs)
+        except ZeroDivisionError:
+            return "caught"
+
+    assert zray.get(catch.remote([make.remote(lambda: 1 / 0)]), timeout=30) == "caught"
