@@ -335,7 +335,7 @@ class LmdbEnvironment:
             with self.environment().begin(write=True) as txn:
                 return self._env.open_db(name.encode(), txn=txn)
         except lmdb.Error as error:
-            raise translated(error, self.path) from error
+            raise self.failure(error) from error
 
     def databases(self) -> dict[str, lmdb._Database]:
         """Return the handles of all named tables there are, by their names."""
@@ -347,14 +347,14 @@ class LmdbEnvironment:
                     name.decode(): self._env.open_db(name, txn=txn, create=False) for name in names
                 }
         except lmdb.Error as error:
-            raise translated(error, self.path) from error
+            raise self.failure(error) from error
 
     def sync(self) -> None:
         """Wait until everything committed is on disk. May take long: not for a busy thread."""
         try:
             self.environment().sync(True)
         except lmdb.Error as error:
-            raise translated(error, self.path) from error
+            raise self.failure(error) from error
 
     def checkpoint(self) -> None:
         """Bring everything to disk, and make it what a power loss leaves. Like sync(), it waits."""

@@ -121,7 +121,7 @@ class WriteBehind:
         """Return the entry under `key`, or None."""
         if self._late and (change := self._late.get((table, key))) is not None:
             return _entry(change)
-        return self._read(lambda: self.store.get(table, key))
+        return self.on_disk(lambda: self.store.get(table, key))
 
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
@@ -133,23 +133,23 @@ class WriteBehind:
             if name == table and key.startswith(prefix) and key > after
         }
         if not late:
-            return self._read(lambda: self.store.scan(table, prefix, limit, after=after))
+            return self.on_disk(lambda: self.store.scan(table, prefix, limit, after=after))
         found: dict[bytes, Entry | None] = dict(
-            self._read(lambda: self.store.scan(table, prefix, after=after)).entries
+            self.on_disk(lambda: self.store.scan(table, prefix, after=after)).entries
         )
         rows = sorted((key, each) for key, each in (found | late).items() if each is not None)
         kept = tuple(rows if limit is None else rows[:limit])
         return Snapshot(self.revision, kept, more=len(kept) < len(rows))
 
-    def _read(self, read: Callable[[], _T]) -> _T:
-        """Read from disk, which needs no room there, but files that are open."""
+    def on_disk(self, use: Callable[[], _T]) -> _T:
+        """Use the store behind; where it refuses all since an earlier write, open it anew first."""
         try:
-            return read()
+            return use()
         except GcsUnavailableError:
             if not self.store.is_stuck:
                 raise
             self.store.reopen()
-            return read()
+            return use()
 
 
 def _entry(change: Change) -> Entry | None:

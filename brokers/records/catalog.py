@@ -489,6 +489,9 @@ class Catalog:
 
     def kv(self, op: str, arguments: list[Any]) -> Any:
         """Serve one KV request: put, get, delete, exists, keys."""
+        return self.store.on_disk(partial(self._kv, op, arguments))
+
+    def _kv(self, op: str, arguments: list[Any]) -> Any:
         on_disk = self.store.store  # A user who has stored a value relies on it.
         if op == "keys":
             return read_all(on_disk, "KV_KEYS", *arguments)

@@ -63,6 +63,30 @@ def share_middle(echo: Any) -> list[Any]:
     return [call.remote(weights) for call in (same, echo.same) for _ in range(8)]
 
 
+def a_round(echo: Any, *, waits_for_weights: bool) -> Any:
+    """Have some tasks divided among leased workers, as if the same had been done before."""
+    tasks = current.runtime().session.tasks
+    wait_until(lambda: zray.get(same.remote(0)) == 0 and not tasks.batches)
+    tasks.rounds.expected = 6
+    for task_class in tasks.classes:
+        task_class.each_us = 2000
+    weights = echo.same.remote(1) if waits_for_weights else 1
+    return zray.get([same.remote(weights) for _ in range(6)])
+
+
+def a_window() -> Any:
+    """Have tasks lie behind each other at leased workers."""
+    runtime = current.runtime()
+    wait_until(lambda: zray.get(same.remote(0)) == 0 and runtime.session.tasks.leases.held)
+    refs = []
+    for number in range(5):
+        for task_class in runtime.session.tasks.classes:
+            task_class.each_us = 1000
+        refs.append(same.remote(number))
+        runtime.flush()
+    return zray.get(refs)
+
+
 CALLS: dict[str, Callable[[Any], Any]] = {
     "submit": lambda _echo: [same.remote(number) for number in range(3)],
     "get": lambda _echo: zray.get(same.remote(1)),
@@ -76,6 +100,9 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "pass-on": lambda echo: [same.remote(same.remote(1)), echo.same.remote(same.remote(2))],
     "share": share_middle,
     "nested": lambda _echo: zray.get(same.remote([same.remote(1)])),
+    "round": lambda echo: a_round(echo, waits_for_weights=False),
+    "round-behind": lambda echo: a_round(echo, waits_for_weights=True),
+    "window": lambda _echo: a_window(),
     "map": lambda _echo: [*same.map(range(20))][:2],
     "generator": lambda echo: list(echo.each.remote(3)),
     "actor": lambda _echo: [Echo.remote().same.remote(1)],

@@ -103,7 +103,8 @@ def test_refs_in_a_value_that_has_moved_are_kept():
 def test_a_small_value_travels_with_its_ref(inside):
     small, long = zray.put("small"), zray.put(bytes(ALONG_BYTES_MAX))
     assert zray.get(look_into.remote(inside(small))) == (True, "small")
-    assert zray.get(look_into.remote(inside(long))) == (False, bytes(ALONG_BYTES_MAX))
+    for is_first in (True, False):  # A longer one only where its ref leaves for the first time.
+        assert zray.get(look_into.remote(inside(long))) == (is_first, bytes(ALONG_BYTES_MAX))
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ What    A worker takes quick tasks several at a time. One that waits for another
 import pytest
 
 import zray
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.node(num_cpus=1)
 
@@ -57,35 +58,41 @@ class Counter:
         return 1
 
 
-@zray.remote
-def leaf():
-    return 1
+@zray.remote(max_calls=1000)  # Such tasks are never leased.
+def at_sign(sign):
+    wait_until(sign.exists)
 
 
 @zray.remote
-def patiences(counter):
+def patiences(counter, signs):
     """Return what was known of each wait: of calls of an actor, then of queued tasks."""
     runtime, known = zray.current.runtime(), []
     patience = runtime.patience_s
-    runtime.patience_s = lambda queued: known.append(queued) or patience(queued)
+
+    def noted(queued):
+        known.append(queued)
+        (signs / str(len(known))).touch()  # No task ends before it is waited for.
+        return patience(queued)
+
+    runtime.patience_s = noted
     try:
         for _ in range(5):
             zray.get(counter.add.remote())
-        zray.get([leaf.remote() for _ in range(3)])
-        zray.get(leaf.options(num_cpus=0).remote())
+        zray.get([at_sign.remote(signs / str(len(known) + 1)) for _ in range(3)])
+        zray.get(at_sign.options(num_cpus=0).remote(signs / str(len(known) + 1)))
         return known
     finally:
         runtime.patience_s = patience
 
 
 @pytest.mark.node(num_cpus=2)
-def test_only_who_waits_for_a_queued_task_lends_its_cpu_at_once(node):
+def test_only_who_waits_for_a_queued_task_lends_its_cpu_at_once(node, tmp_path):
     """A call of an actor takes 0.1 ms: two more messages would double it."""
     counter = Counter.remote()
     zray.get(counter.add.remote())
-    known = zray.get(patiences.remote(counter), timeout=20)
-    assert known[:5] == [False] * 5
-    assert known[5:] == [True, True]
+    known = zray.get(patiences.remote(counter, tmp_path), timeout=20)
+    assert set(known[:-2]) == {False}
+    assert known[-2:] == [True, True]
 
 
 @zray.remote(num_cpus=0)

@@ -65,7 +65,8 @@ def bad(number: int) -> None:
     raise ValueError(f"{number} is bad {MARKUP}")
 
 
-@zray.remote(num_cpus=0, resources={"license": 1})
+# Of tasks that may be called but once the next waits in the queue, and not at the first's worker.
+@zray.remote(num_cpus=0, resources={"license": 1}, max_calls=1)
 def licensed(path: str) -> None:
     while not os.path.exists(path):
         time.sleep(LOOK_S)  # Until the tests are done with it.

@@ -45,8 +45,11 @@ LINE_S a task takes longer than its way through the node."""
 _TOGETHER_MAX = 32
 """So many quick tasks go to a leased worker at a time."""
 _BEHIND_MAX = 32
+"""Tasks of a window behind the one that a worker runs."""
 _QUICK_US = TASK_ESTIMATE_US
+"""Tasks up to this, and those that nobody has timed, gain more by leaving together."""
 _ENOUGH_MIN, _ENOUGH_MAX = 2, 256
+"""Tasks after a refusal until another lease is asked for: twice as many each time."""
 _ENOUGH_ALL = 8
 """Who was refused another lease until it waits for longer has all that there are."""
 _APART_MIN = 64
@@ -184,7 +187,7 @@ class Leases:
 
     def _is_window(self, task_class: TaskClass) -> bool:
         """Whether a task that finds the leases in use is one of those of a single thread."""
-        is_quick = task_class.each_us <= _QUICK_US  # They gain more by leaving together.
+        is_quick = task_class.each_us <= _QUICK_US
         return task_class.goes_together and not (is_quick or self.threads or self.is_quick)
 
     def _in_window(self, batch: TaskBatch) -> bool:

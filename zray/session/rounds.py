@@ -86,14 +86,14 @@ class Rounds:
         """Return into how many parts so many tasks are divided; 0: they are for the node."""
         if not (1 < count < BATCH_TASKS_MAX and task_class.may_lease and self.resources):
             return 0
-        if self._leases.threads:
-            return 0  # Each of them waits for its own task.
+        if self._leases.threads or task_class.each_us > LEASED_TASK_US:
+            return 0  # Of threads each waits for its own task.
         needs: dict[str, int] = task_class.spec[2]
         fit = (self.resources.get(name, 0) // units for name, units in needs.items() if units)
         workers = min(count, self._leases.most(task_class.shape, count), *fit)
         if not task_class.goes_together:
             return workers if workers == count else 0
-        if not workers or task_class.each_us > LEASED_TASK_US:
+        if not workers:
             return 0
         work_us = count * task_class.each_us
         share_us = work_us / workers

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.brokers.gcs.test_log import Stuck
 from zray.brokers.disk.engine import LmdbStore
 from zray.brokers.disk.overlay import write
 from zray.brokers.disk.store import DamagedError, Put
@@ -161,3 +162,14 @@ def test_a_table_is_opened_while_a_checkpoint_has_the_turn_to_write(tmp_path, ta
     """In a process of its own: where it fails, no thread of that one ever runs again."""
     command = [sys.executable, "-c", OPENS_TABLES, str(tmp_path / "tables"), table]
     subprocess.run(command, check=True, timeout=20)
+
+
+def test_values_of_users_are_stored_right_after_a_write_that_has_left_the_tables_stuck(
+    tmp_path: Path,
+) -> None:
+    catalog = Catalog(str(tmp_path / "gcs"), node=b"the-node", durable=False, resources={})
+    directory = catalog.store.store._directory
+    for op, arguments, answer in (("put", [b"1", True], True), ("get", [], b"1")):
+        directory._env = Stuck(directory._env)
+        assert catalog.kv(op, ["", b"key", *arguments]) == answer
+    catalog.close(0.0)
