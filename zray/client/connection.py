@@ -38,6 +38,7 @@ from zray.net.zmtp import Message
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import JOB_VARIABLE, task_number_of
 from zray.protocol.limits import BLOCKED_AFTER_S, LEASED_IN_CLUSTER_US, WORKER_START_TIMEOUT_S
+from zray.protocol.units import CPU, RESOURCE_UNITS
 from zray.serialization.exceptions import encode_exception
 from zray.session.references import Key
 from zray.session.session import Session
@@ -150,12 +151,13 @@ class Client(Sender):
         self.peers.forward = self._forward
         self.session = Session(self.process, self.node, _error_outcome)
         self.session.tasks.leases.threads = self.turns.waiting
-        rounds = self.session.tasks.rounds
+        rounds, leases = self.session.tasks.rounds, self.session.tasks.leases
+        leases.cpus = self.welcome["resources"].get(CPU, 0) / RESOURCE_UNITS
         rounds.is_awaited = lambda: threading.current_thread() is not self.thread
         if self.role == "driver":
             self.allow_rounds()
         if self.welcome["in_cluster"]:
-            rounds.longest_us = self.session.tasks.leases.backlog_us = LEASED_IN_CLUSTER_US
+            rounds.longest_us = leases.backlog_us = LEASED_IN_CLUSTER_US
         self.lock.mend = self.session.mend
         self.unsent: tuple[Sized, ...] = (
             *self.session.gathered,

@@ -125,6 +125,8 @@ class Leases:
         """A worker has become free: open tasks may have waited for it."""
         self.backlog_us = LEASED_BACKLOG_US
         """Of a window, at each worker. One that has more is for the node."""
+        self.cpus = 1.0
+        """Set by the shell: those of the node."""
         self.has_window = False
         """The last task went behind another: the next one is worth a message of its own too."""
         self._are_shared = False
@@ -173,8 +175,7 @@ class Leases:
             if self._is_window(task_class) and not self._apart:
                 return self._in_window(batch)
             return self._line_up(batch)
-        longest_us = _QUICK_US if self._apart else LEASED_TASK_US
-        if not alone and task_class.each_us > longest_us:
+        if not alone and task_class.each_us > _QUICK_US and not self._window_fits(task_class):
             self._apart = max(0, self._apart - 1)
             return False  # A lease would only be in the way of those that the node has.
         self.streak += _ALONE if alone else 1
@@ -190,6 +191,13 @@ class Leases:
         is_quick = task_class.each_us <= _QUICK_US
         return task_class.goes_together and not (is_quick or self.threads or self.is_quick)
 
+    def _window_fits(self, task_class: TaskClass) -> bool:
+        """Whether all that is under way could lie at leased workers, if it is like these tasks."""
+        each_us = task_class.each_us
+        if self._apart or each_us > min(LEASED_TASK_US, self.backlog_us):
+            return False
+        return len(self._batches) * each_us <= self.cpus * self.backlog_us
+
     def _in_window(self, batch: TaskBatch) -> bool:
         """Send a task to the leased worker that has the fewest; False: it is for the node."""
         task_class = batch.task_class
@@ -200,10 +208,11 @@ class Leases:
             self._apart_next = max(_APART_MIN, self._apart_next - 1)
             self._ask_another(task_class)
             return True
-        has_all = self._enough_next > _ENOUGH_ALL and not self.turn_runs
+        shape = task_class.shape
+        has_all = self._enough_next > _ENOUGH_ALL and 0 < self.count(shape) == len(self.held)
         if has_all or task_class.each_us > LEASED_TASK_US:
             self._keep_apart()
-            self._send_line(task_class.shape)
+            self._send_line(shape)
             self._give_all_back()
             return False
         self._is_patient = True
@@ -262,7 +271,7 @@ class Leases:
     def _ask_another(self, task_class: TaskClass) -> None:
         if self._enough:
             self._enough -= 1
-        elif task_class.shape not in self.asked:
+        elif not (self.turn_runs or task_class.shape in self.asked):
             self._ask(task_class)
 
     def has(self, shape: Shape) -> bool:

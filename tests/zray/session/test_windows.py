@@ -133,3 +133,13 @@ def test_one_task_that_has_waited_for_its_cpu_does_not_make_all_seem_long(client
     assert client.plain.each_us < 2000
     client.plain.took(50_000, 1)
     assert client.plain.each_us > 10_000
+
+
+@pytest.mark.parametrize(("backlog_us", "asks"), [(20_000, 1), (2000, 0)])
+def test_no_lease_is_asked_for_a_window_that_it_could_not_hold(backlog_us, asks) -> None:
+    client = Client()
+    client.plain.each_us = 1000
+    client.tasks.leases.cpus, client.tasks.leases.backlog_us = 2, backlog_us
+    for _ in range(12):
+        client.submit()
+    assert len(client.sent(messages.LEASE)) == asks
