@@ -1,7 +1,5 @@
 """Tasks that get refs inside of their arguments, made a moment before."""
 
-import os
-
 import numpy as np
 import pytest
 
@@ -18,14 +16,17 @@ def make(value):
 
 @zray.remote
 def read(refs, more=None):
-    return os.getpid(), zray.get(refs), more
+    were_here = all(ref.client.is_ready(ref.key) for ref in refs)
+    return were_here, zray.get(refs), more
 
 
-def test_a_thousand_of_them_need_few_workers():
-    zray.get([read.remote([make.remote(at)]) for at in range(4)])
-    done = zray.get([read.remote([make.remote(at), make.remote(-at)]) for at in range(1000)])
-    assert [values for _pid, values, _more in done] == [[at, -at] for at in range(1000)]
-    assert len({pid for pid, *_rest in done}) < 60
+def test_most_find_the_values_there_when_they_begin():
+    def mostly():
+        done = zray.get([read.remote([make.remote(at), make.remote(-at)]) for at in range(200)])
+        assert [values for _were_here, values, _more in done] == [[at, -at] for at in range(200)]
+        return sum(were_here for were_here, *_rest in done) > 150
+
+    wait_until(mostly, 20)  # While workers start, the values are late.
 
 
 @pytest.mark.parametrize("numbers", [10, 5000, 100_000])
@@ -35,7 +36,7 @@ def test_each_gets_its_values_beside_its_other_arguments(numbers, is_ready):
     if is_ready:
         zray.wait(made, num_returns=len(made))
     refs = [read.remote([each], more=np.full(numbers, -at)) for at, each in enumerate(made)]
-    for at, (_pid, (value,), more) in enumerate(zray.get(refs)):
+    for at, (_were_here, (value,), more) in enumerate(zray.get(refs)):
         assert (value == at).all()
         assert (more == -at).all()
 
