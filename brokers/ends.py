@@ -42,6 +42,8 @@ def process_gone(node: NodeParts, identity: bytes, reason: str) -> None:
         # Everything ends with it: telling ten thousand actors one by one would take longer.
         node.loop.stop("its driver has ended")
         return
+    # The same of its workers when it stops: nothing of it stays, and no other node is to know.
+    all_ends = node.embedded and node.cluster is None and node.loop.stopping is not None
     if process is not None and process.calls is not None:
         # Its last words were accepted by the kernel before it died.
         words, process.calls = process.calls, None
@@ -55,8 +57,9 @@ def process_gone(node: NodeParts, identity: bytes, reason: str) -> None:
         if node.cluster is not None:
             node.cluster.relays.hear_out(process)
         words.close()
-        # An actor that ended itself has its own cause: that must be told before the death.
-        perform_all(node)
+        if not all_ends:
+            # An actor that ended itself has its own cause: that must be told before the death.
+            perform_all(node)
     worker = node.workers.forget(identity)
     starting = node.scheduler.workers.get(identity)
     if worker is not None and starting is not None and starting.state == "STARTING":
@@ -87,7 +90,8 @@ def process_gone(node: NodeParts, identity: bytes, reason: str) -> None:
             noted = node.workers.noted_tasks(worker)
         if _has_crashed(worker, starting) and _is_told_of(node, identity):
             _died(node, WORKER_DIED, worker.label, reason, worker=identity, process=process)
-    tell_of_death(node, identity, reason, process, begun=begun, noted=noted)
+    if not all_ends:
+        tell_of_death(node, identity, reason, process, begun=begun, noted=noted)
     if node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX and not (worker and worker.refusal):
         # Where there was no room for it, there may be soon.
         node.loop.stop(
