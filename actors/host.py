@@ -120,7 +120,7 @@ class Host:
         self.workplace.furnish()
         workplace, runtime, actors = self.workplace, self.runtime, self.actors
         items, stretch, values = self.queue.items, workplace.events.stretch, workplace.values
-        values.keeper, values.wake_keeper = workplace.main_thread, self._wake_to_look
+        values.keeper, values.wake_keeper = workplace.main_thread, workplace.stir
         unread, has_work, unfinished = runtime.inbox.kept, partial(bool, items), printing.unfinished
         while workplace.exiting is None:
             if unread and workplace.is_full:
@@ -164,10 +164,6 @@ class Host:
             self.perform(item)
             workplace.linger(stretch)
         return self._finish()
-
-    def _wake_to_look(self) -> None:
-        self.queue.items.append(None)  # Whoever waits for work looks.
-        self.workplace.wake_main()
 
     def _next_calls(self) -> list[bytes]:
         """Return the arguments of what the calling thread is to run next."""

@@ -159,7 +159,11 @@ class Worker(Workplace):
     def leave(self, reason: str) -> None:
         """End this worker in good order, soon (any thread)."""
         self.exiting = self.exiting or reason
-        self.queue.items.append(None)  # Whoever waits for work looks.
+        self.stir()
+
+    def stir(self) -> None:
+        """Have whoever waits for work look what has changed (any thread)."""
+        self.queue.items.append(None)
         self.wake_main()
 
     def crash(self, status: int) -> None:

@@ -150,7 +150,7 @@ class Duties:
         if leases.turn_runs and self._turn_ends_at is None:
             self._turn_ends_at = time.monotonic() + LEASE_TURN_S
             self.client.wake.set()
-        if (leases.line_runs or session.lingering.tasks) and self._line_at is None:
+        if session.wants_look and self._line_at is None:
             self._line_at = time.monotonic() + LINE_S
             self.client.wake.set()
 
@@ -223,11 +223,8 @@ class Duties:
             client.flush()
         if self._line_at is not None and now >= self._line_at:
             with client.lock:
-                if session.tasks.leases.line_runs:
-                    session.tasks.leases.look()
-                session.lingering.look()
-            goes_on = session.tasks.leases.line_runs or session.lingering.tasks
-            self._line_at = now + LINE_S if goes_on else None
+                session.look()
+            self._line_at = now + LINE_S if session.wants_look else None
             client.flush()
         if self._due_at is not None and now >= self._due_at:
             self._due_at = None

@@ -98,7 +98,7 @@ class Sender:
                 raise
             finally:
                 lock.release()
-            if session.tasks.leases.line_runs or session.lingering.tasks:
+            if session.wants_look:
                 self.background.obeyed()
             if calls or connections or self.calls.unsent or self.questions.ahead:
                 self._send_calls(calls, connections)

@@ -574,9 +574,13 @@ class Leases:
         self._apart_next = min(2 * self._apart_next, _APART_MAX)
 
     def _send_line(self, shape: Shape) -> None:
-        for first, batch in list(self.line.items()):
+        for batch in list(self.line.values()):
             if batch.task_class.shape == shape:
-                self._enqueue(batch, 0, batch.count, then=(partial(self.line.pop, first),))
+                self._send_on(batch)
+
+    def _send_on(self, batch: TaskBatch) -> None:
+        """A batch leaves the line for the node."""
+        self._enqueue(batch, 0, batch.count, then=(partial(self.line.pop, batch.first),))
 
     def sweep(self) -> bool:
         """Give back leases not used since the last sweep; returns whether any is left."""
@@ -609,7 +613,7 @@ class Leases:
         else:
             return False
         if batch.count > 1:
-            self._enqueue(batch, 0, batch.count, then=(partial(self.line.pop, first),))
+            self._send_on(batch)
             return False
         del self.line[first]
         self._failed(batch, 0, found)

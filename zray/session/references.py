@@ -141,7 +141,7 @@ class References:
             if not told:
                 self.unheard.came(key, cause)
 
-    def along(self, key: Key, nth: int = 1) -> bytes | None:
+    def along(self, key: Key, nth: int) -> bytes | None:
         """Return the value that is to travel with a reference; None: its reader asks the node.
 
         Args:

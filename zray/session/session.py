@@ -123,6 +123,17 @@ class Session:
         return bool(waiting or self.references.publish)
 
     @property
+    def wants_look(self) -> bool:
+        """Whether look() is wanted in LINE_S."""
+        return self.tasks.leases.line_runs or bool(self.lingering.tasks)
+
+    def look(self) -> None:
+        """See whether tasks get on that are in line for a lease, or linger."""
+        if self.tasks.leases.line_runs:
+            self.tasks.leases.look()
+        self.lingering.look()
+
+    @property
     def expects_results(self) -> bool:
         """Whether some are on their way, or will be."""
         return bool(self.tasks.batches or self.actors.by_number or self.references.actors)
@@ -188,20 +199,20 @@ class Session:
         positions = held.slots.get(key)
         if positions is None:
             return None
-        if outcome.is_inside(positions[0]):
-            if found[0] == outcome.PICKLE or found[0] == outcome.BLOB:
-                held.filled[positions[0]] = self.references.id_of(key), found
-        else:
-            if found[0] == outcome.ERROR:
-                self.references.unheard.dismiss(key)  # What takes it fails, and tells.
-                if held.fail is not None:
-                    held.fail(found)
-                    held.slots.clear()
-                    return None
+        is_inside = outcome.is_inside(positions[0])
+        if found[0] == outcome.ERROR and not is_inside:
+            self.references.unheard.dismiss(key)  # What takes it as an argument fails, and tells.
+            if held.fail is not None:
+                held.fail(found)
+                held.slots.clear()
+                return None
+        if not is_inside:
             is_copied = len(found) >= COPIED_VALUE_BYTES_MIN
             named = self._as_argument(key, found, held.whose[3] if is_copied else b"")
             for position in positions:
                 held.filled[position] = named
+        elif found[0] == outcome.PICKLE or found[0] == outcome.BLOB:
+            held.filled[positions[0]] = self.references.id_of(key), found
         if len(held.slots) == 1:  # Forgotten last, so that whoever is cut off comes here again.
             held.complete(outcome.arguments(held.blob, held.filled))
         del held.slots[key]
@@ -370,6 +381,7 @@ class Session:
         level = level_of(self.held_tasks, slots)
         number = self.tasks.held_numbers.take(task_class, level)
         held = HeldTask(self, task_class, number, blob, slots, keep, level)
+        # Not hold_task(): one that is held before it lingers would, cut off there, never be let go.
         self.lingering.tasks[number] = self.held_tasks[number] = held
         self._hold(held)
         return number
