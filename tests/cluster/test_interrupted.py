@@ -83,7 +83,7 @@ def a_window() -> Any:
         for task_class in runtime.session.tasks.classes:
             task_class.each_us = 1000
         refs.append(same.remote(number))
-        runtime.flush()
+        zray.wait(refs[-1:], timeout=0)  # It leaves alone.
     return zray.get(refs)
 
 

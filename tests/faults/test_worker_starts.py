@@ -10,6 +10,7 @@ import errno
 import psutil
 
 import zray
+from tests.cluster.observing import worker_pids
 from tests.cluster.programs import double, pid
 from tests.waiting import wait_until
 from zray.protocol.limits import WORKER_STARTS_FAILED_MAX
@@ -19,8 +20,11 @@ def test_a_worker_that_cannot_be_forked_now_is_forked_later(faults):
     with zray.init(address="local", num_cpus=4):
         zygote = psutil.Process(zray.get(pid.remote())).parent()
         faults.fail("fork", error=errno.EAGAIN, program="actors zygote")
-        for worker in zygote.children():
+        workers = zygote.children()
+        for worker in workers:
             worker.kill()  # Each of them is missed, and so as many starts fail at a time.
+        # Else the task goes to one dead worker after the other, and has no retry left.
+        wait_until(lambda: {each.pid for each in workers}.isdisjoint(worker_pids()))
         late = double.remote(21)
         # As often as workers may die while they start: nobody is to blame here.
         half = WORKER_STARTS_FAILED_MAX // 2
