@@ -41,7 +41,7 @@ from .lives import Lives
 from .recovery import Recovery
 from .threads import Threads
 from .work import ActorCall, ActorEnd, ActorStart, captured
-from .workplace import Workplace
+from .workplace import LINGER_S, Workplace
 
 _REMEMBERED_MAX = 10_000
 _TOGETHER_MAX = DIGESTS_MAX - 1
@@ -295,6 +295,43 @@ class ActorRunner:
             self.calls.execute(instance, call, instance.running, self.stretch)
         finally:
             context.main = None
+
+    def run_following(self, before: ActorCall, stretch: Stretch) -> None:
+        """Run the calls that follow one of the same caller, as long as its result may wait.
+
+        What was looked at for that one is so for them: the looks cost more than a quick call. For
+        the main thread of a worker that has one actor.
+        """
+        workplace, calls, client = self.workplace, self.calls, before.client
+        instance, outbound = self.instances.get(before.actor), workplace.outbound
+        if instance is None or not instance.runs_plainly(client) or not outbound.unsent:
+            return
+        until = min(outbound.since + outbound.linger_s, stretch.began + LINGER_S)
+        items, last, far = workplace.queue.items, instance.last, self._far.get(client)
+        begun, place = self._notes.numbers, instance.places[client]
+        workplace.runtime.background.arm_late()  # The next one may take long.
+        while items and _now() < until and not instance.ended and workplace.exiting is None:
+            call = items[0]
+            if (
+                type(call) is not ActorCall
+                or call.client != client
+                or call.actor != instance.actor
+                or call.incarnation != instance.incarnation
+                or call.oldest is not None
+                or call.number <= last[client]
+            ):
+                return
+            items.popleft()
+            last[client] = call.number
+            if far is not None:
+                far[call.number] = None
+            if not calls.cancelled or not calls.was_cancelled(call):
+                begun[place] = call.number
+                context.main = instance.running
+                try:
+                    calls.execute(instance, call, instance.running, stretch)
+                finally:
+                    context.main = None
 
     def _run_on(self, instance: Instance, client: bytes) -> None:
         """Run the calls behind one whose results may wait as well, as long as they are like it.

@@ -162,6 +162,8 @@ class Host:
             if self._awaited:
                 self._awaited.clear()
             self.perform(item)
+            if items and type(item) is ActorCall:
+                actors.run_following(item, stretch)
             workplace.linger(stretch)
         return self._finish()
 

@@ -182,6 +182,11 @@ class Instance:
         self.place.pending_calls_max = details["pending"]
         self.running = Execution(b"", 0, "", self.place)
 
+    def runs_plainly(self, client: bytes) -> bool:
+        """Whether a caller is known, and its calls need no more than to run as they come."""
+        is_plain = self.executor is None and self.recovery is None and self.error is None
+        return is_plain and client in self.places
+
     def takes_late(self, call: ActorCall) -> bool:
         """Whether a call that others have overtaken comes for the first time."""
         calls = self.late.get(call.client)

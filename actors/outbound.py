@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
+from operator import itemgetter
 from typing import Any
 
 from zray.client.runtime import Runtime
@@ -30,6 +31,7 @@ _Results = tuple[TaskRange, int, int, list[bytes] | bytes, bool, int]
 _Started = tuple[()]
 """An ACTOR_STARTED lies in the outbox."""
 _LINGER_S, _LINGER_MAX_S = RESULT_LINGER_US / 1e6, RESULT_LINGER_MAX_US / 1e6
+_first_of = itemgetter(0)
 _APART_BYTES_MIN = 16 * 1024
 _APART_MAX = 512
 """A message may have twice as many frames."""
@@ -153,6 +155,9 @@ class Outbound:
         replies: dict[bytes, list[Any]] = {}
         reports: list[list[Any]] = []
         node, near, far = self.runtime.node, 0, 0
+        if _are_replies_to_one(gathered):
+            (client, *_), numbers, outcomes, specials = zip(*gathered, strict=True)
+            replies[client], gathered = [numbers, outcomes, any(specials)], []
         for row in _joined(gathered):
             if len(row) == 4:
                 client, number, found, special = row
@@ -265,6 +270,11 @@ class Outbound:
         """A generator has ended."""
         self._credit.pop((client, number), None)
         self._movers.pop((client, number), None)
+
+
+def _are_replies_to_one(gathered: list[Any]) -> bool:
+    """Whether they are, as those of a stream of calls: C code can sort them then."""
+    return set(map(len, gathered)) == {4} and len(set(map(_first_of, gathered))) == 1
 
 
 def _joined(

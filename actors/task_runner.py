@@ -23,7 +23,7 @@ from zray.protocol import outcome
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import return_number
 from zray.protocol.limits import INLINE_BYTES_MAX, LEASED_TASK_US
-from zray.protocol.packing import packb
+from zray.protocol.packing import packer
 from zray.serialization import blob
 from zray.session.batches import MODE_MAP
 from zray.store.ended_tasks import TaskNotes
@@ -81,6 +81,7 @@ class TaskRunner:
         """By the generator that runs, of a task with several returns."""
         self._current: Step | None = None
         self._singles = 0
+        self._pack = packer()
         self.long_tasks = LongTasks(workplace, interrupts, self.release)
         self._prefetch = Prefetch(workplace.runtime)
         workplace.runtime.before_wait = self._before_wait
@@ -411,7 +412,7 @@ class TaskRunner:
             notes.clear()
 
     def _note_end(self, notes: TaskNotes, step: Step, item: int) -> None:
-        packed = packb(step.outcomes[-max(1, step.work.task_class.returns) :])
+        packed = self._pack(step.outcomes[-max(1, step.work.task_class.returns) :])
         if not notes.ended(step.work.client, step.work.first, item, packed):
             with self.workplace.queue.lock:
                 self._send_so_far(step, len(step.outcomes))

@@ -34,6 +34,7 @@ from zray.serialization.small_arrays import Alike
 from zray.session.references import Key
 
 from .in_place import InPlace
+from .kept_arguments import KeptArguments, kept_arguments
 from .map_items import MapItems, share_parts
 from .work import TaskRange
 
@@ -96,6 +97,10 @@ class Values:
         """One of those that are kept, from which the last calls have had their arguments."""
         self.kept: dict[bytes, bool] = {}
         """Objects held from one call to the next; whether one was used since look_through()."""
+        self._taken: KeptArguments | None = None
+        """Those of them that calls take one after the other."""
+        self._filled: dict[Any, Any] | None = None
+        """What the last call took that was read without these."""
         self.has_more = False
         """One more is kept since then. It may have taken another's place, as new weights do."""
 
@@ -112,6 +117,13 @@ class Values:
                 value = _loads(data)  # _load() spelled out: this is in the way of each call.
             except Exception as error:
                 raise _unreadable(data, error) from error
+        elif (
+            (taken := self._taken) is not None
+            and not writable
+            and get_ident() == self.keeper
+            and (others := outcome.before_ending(data, taken.ending)) is not None
+        ):
+            return self._load_with(others, taken)
         else:
             value = self._load(data, writable)
         if type(value) is tuple:
@@ -119,6 +131,21 @@ class Values:
         if data[0] == _PICKLE and not writable:
             self._alike = alike_calls(data, value) or self._alike
         args, kwargs = decode_call(value, writable=writable)
+        return tuple(args), kwargs
+
+    def _load_with(
+        self, others: bytes, taken: KeptArguments
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return (args, kwargs) of a call that takes what the one before it took (the keeper)."""
+        args, kwargs = decode_call(self._load(others, False), writable=False)
+        runtime = self.runtime
+        for position, identity, key, known in taken.places:
+            if runtime.results.get(key) is known:
+                self.kept[identity] = True
+                args[position] = runtime.objects.value_again(key, known, False, blob.decode)
+            else:  # Memory was short, and it has moved.
+                self._taken = None
+                args[position] = self.fetch(identity, known)
         return tuple(args), kwargs
 
     def _load(self, data: bytes, writable: bool) -> Any:
@@ -163,7 +190,16 @@ class Values:
         finally:
             if brought:
                 self.runtime.garbage.extend(brought)
+        if self.kept and get_ident() == self.keeper:
+            self._note_taken(filled)
         return [args, kwargs] if kwargs else tuple(args)
+
+    def _note_taken(self, filled: dict[Any, Any]) -> None:
+        """A call has been read. Where it is the second in a row with these, more are to come."""
+        if filled is not self._filled:  # Endings has the same dict for all that end alike.
+            self._filled = filled
+        elif self._taken is None:
+            self._taken = kept_arguments(filled, self.kept, self.runtime.session.references)
 
     def _came_along(self, identity: bytes, found: bytes) -> None:
         """A ref inside of the arguments has brought its value."""
@@ -236,7 +272,7 @@ class Values:
             # Nobody else gives up that hold: neither a reference nor a lock is needed.
             self.kept[identity] = True
             if part is None:
-                return runtime.objects.value_again(key, known, writable=writable, decode=decode)
+                return runtime.objects.value_again(key, known, writable, decode)
             return self._read(key, known, writable, decode, part)
         with runtime.lock:
             known = runtime.results.get(key) if references.is_shared(key) else None
@@ -270,7 +306,7 @@ class Values:
         """Read through the view that calls share, in a thread that has a reference of its own."""
         objects = self.runtime.objects
         try:
-            return objects.value_again(key, known, writable=writable, decode=decode)
+            return objects.value_again(key, known, writable, decode)
         finally:
             if identity not in self.kept:  # It was given up meanwhile: nobody would close the view.
                 objects.kept_views.pop(key, None)
@@ -361,6 +397,7 @@ class Values:
                         self._close_parcel()
                     key = runtime.session.references.key_of(identity)
                     del self.kept[identity]
+                    self._taken = None
                     runtime.objects.kept_views.pop(key, None)
                     runtime.garbage.append(key)
 

@@ -7,6 +7,7 @@ Never   starts zray on import: the first .remote() does, as in Ray.
 from __future__ import annotations
 
 import inspect
+import marshal
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from zray.serialization.made_anew import Family
 
 _VARIANTS_MAX = 256
+_MARSHAL_VERSION = 2
 _OPTION_MODULES = ("zray.util.scheduling_strategies", "zray.util.placement_group")
 """Values of options that programs make anew for each call: their fields say all."""
 _ATOMS = frozenset((int, float, bool, str, bytes, type(None), type))
@@ -40,13 +42,18 @@ _ATOMS = frozenset((int, float, bool, str, bytes, type(None), type))
 
 def key_of(options: Any) -> Any:
     """Return what options of the same values have in common; None where they may change."""
+    try:
+        # As mostly: plain values. This version writes the same for all that are equal in type too.
+        return marshal.dumps(options, _MARSHAL_VERSION)
+    except ValueError:
+        return _key_of_parts(options)
+
+
+def _key_of_parts(options: Any) -> Any:
     kind = type(options)
     if kind in _ATOMS or isinstance(options, bytes):  # A group's id is bytes, with a method.
         return kind, options
     if kind is dict:
-        kinds = tuple(map(type, options.values()))
-        if _ATOMS.issuperset(kinds):  # As mostly: the same for less.
-            return kinds, *options.items()
         items: Iterable[Any] = chain.from_iterable(options.items())
     elif kind is list or kind is tuple:
         items = options
@@ -55,7 +62,7 @@ def key_of(options: Any) -> Any:
         items = [getattr(options, name) for name in names]
     else:
         return None
-    parts = tuple(map(key_of, items))
+    parts = tuple(map(_key_of_parts, items))
     return None if None in parts else (kind, parts)
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from zray.protocol.limits import BATCH_TASKS_MAX
+from zray.protocol.limits import BATCH_TASKS
 
 from ..capacity.load import ALIVE, DRAINING, NodeLoad, estimate_wait_us
 from ..capacity.placement import DEFAULT, MOVE_US, SPREAD, Locality, Where, choose
@@ -309,7 +309,7 @@ class Borrowing:
         if last is not task_class or now - ended > _STREAM_S:
             before = 0
         self._stream = task_class, now, before + count
-        return before >= BATCH_TASKS_MAX
+        return before >= BATCH_TASKS
 
     def near_inputs(self, work: Range, locality: Locality, now: float) -> Shape:
         """Return the shape of a range whose inputs may be elsewhere: with the node that is best."""

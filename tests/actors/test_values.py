@@ -40,7 +40,7 @@ class NodeThatGrants(FakeRuntime):
         self.asked: list[list[bytes]] = []
         self.locate: Any = lambda _keys, _purpose: None
         self.await_keys: Any = None
-        value = lambda key, _known, **_how: (key,)  # noqa: E731 - two names for one answer
+        value = lambda key, *_known, **_how: (key,)  # noqa: E731 - two names for one answer
         self.closed: list[bytes] = []
         """Parcels that were open."""
         self.objects = SimpleNamespace(

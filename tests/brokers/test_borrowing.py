@@ -14,7 +14,7 @@ from zray.brokers.scheduling import work
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.work import Claim, Command
 from zray.protocol import link_messages, messages
-from zray.protocol.limits import BATCH_TASKS_MAX
+from zray.protocol.limits import BATCH_TASKS
 from zray.protocol.units import RESOURCE_UNITS
 
 ONE = RESOURCE_UNITS
@@ -298,8 +298,8 @@ def dealt(home: Home, busy_us: float, *counts: int) -> list[list[int]]:
 
 
 def test_of_a_stream_of_quick_tasks_whole_batches_are_dealt() -> None:
-    sizes = dealt(Home(others=2), 10.0, *[BATCH_TASKS_MAX] * 4)
-    assert sizes == [[43, 43, 42]] + [[BATCH_TASKS_MAX]] * 3
+    sizes = dealt(Home(others=2), 10.0, *[BATCH_TASKS] * 4)
+    assert sizes == [[43, 43, 42]] + [[BATCH_TASKS]] * 3
 
 
 def test_a_single_batch_of_quick_tasks_is_dealt_evenly() -> None:
@@ -307,7 +307,7 @@ def test_a_single_batch_of_quick_tasks_is_dealt_evenly() -> None:
 
 
 def test_of_a_stream_of_longer_tasks_each_batch_is_dealt_evenly() -> None:
-    assert dealt(Home(others=2), 100.0, *[BATCH_TASKS_MAX] * 4) == [[43, 43, 42]] * 4
+    assert dealt(Home(others=2), 100.0, *[BATCH_TASKS] * 4) == [[43, 43, 42]] * 4
 
 
 def test_an_idle_worker_stays_where_what_waits_is_meant_for_another_node() -> None:

@@ -13,7 +13,6 @@ import pytest
 import zray
 from tests.waiting import wait_until
 from zray import current
-from zray.client import runtime
 from zray.errors import PendingCallsLimitError
 
 MB = 1 << 20
@@ -121,7 +120,7 @@ def test_two_that_wait_for_each_other_both_go_on(tmp_path):
 
 
 def test_calls_beyond_the_bytes_an_actor_may_owe_are_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(runtime, "ACTOR_BACKLOG_BYTES_MAX", MB)
+    monkeypatch.setattr("zray.session.actors.ACTOR_BACKLOG_BYTES_MAX", MB)
     path = str(tmp_path / "go")
     maker = MAKERS["sync"].remote()
     refs = []

@@ -15,7 +15,7 @@ from tests.sim.driver import Held, SimDriver
 from tests.sim.process import STORED_BYTES, Program
 from tests.sim.scripts import want
 from zray.protocol import outcome
-from zray.protocol.limits import BATCH_TASKS_MAX, COPIED_BYTES_MAX
+from zray.protocol.limits import BATCH_TASKS, COPIED_BYTES_MAX
 
 
 class SharingDriver(SimDriver):
@@ -43,7 +43,7 @@ class SharingDriver(SimDriver):
     def _rollouts(self) -> Program:
         rng = self.rng
         weights = yield from self._weights()
-        for _ in range(rng.choice((3, 12, 12, BATCH_TASKS_MAX + 2))):
+        for _ in range(rng.choice((3, 12, 12, BATCH_TASKS + 2))):
             script = {**self._script(0), "us": rng.choice((0, 10)), "out": "plain"}
             (ref,) = yield from self.submit("plain", script, [weights.ref])
             self.held.append(Held(ref, want(script, [weights.wanted])))

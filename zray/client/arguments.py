@@ -20,11 +20,11 @@ from zray.refs import ObjectRef
 from zray.serialization import arrays, blob
 from zray.serialization.calls import encode_call, small_call
 from zray.serialization.own_values import PLAIN, pickled_call
+from zray.session.shared_argument import ONLY, SharedArguments
 
 if TYPE_CHECKING:
     from zray.client.gets import Gets
     from zray.session.references import Key
-    from zray.session.shared_argument import SharedArguments
 
 _dumps = pickle.dumps
 
@@ -66,7 +66,7 @@ def arguments_of(
     if len(args) == 1 and not kwargs:
         (only,) = args
         if type(only) is ObjectRef and only.client is runtime:
-            return Arguments(ONE_NONE, {only.key: [0]}, [only])
+            return Arguments(ONE_NONE, {only.key: ONLY}, [only])
         if type(only) is arrays.array_type:
             small = small_call(only)
             if small is not None:

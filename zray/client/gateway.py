@@ -49,9 +49,7 @@ class GatewayRuntime(Runtime):
     ) -> int:
         """Call an actor with data: in the message, since its node takes no objects of ours."""
         check_size(data)
-        if self.closed:
-            self.check_usable()
-        return self._add_call(route, method, returns, data, None, **rest)
+        return self._send_call(route, method, returns, data, None, leaves=False, **rest)
 
     def request(self, kind: int, *fields: Any) -> Any:
         """Ask the node, unless it is for a change."""

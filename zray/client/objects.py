@@ -280,7 +280,7 @@ class Objects:
         raise errors.InternalError(f"an outcome of kind {tag} reached a reader")
 
     def value_again(
-        self, key: Key, found: bytes, *, writable: bool, decode: Callable[..., Any]
+        self, key: Key, found: bytes, writable: bool, decode: Callable[..., Any]
     ) -> Any:
         """Return what value() does of a STORED outcome, where the same will be asked for soon."""
         kept = self.kept_views.pop(key, None)

@@ -37,7 +37,8 @@ from zray.options.feasibility import infeasible
 from zray.protocol import messages, outcome
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import number_of, object_id, owner_of, task_number_of
-from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX, INLINE_BYTES_MAX, MAP_CHUNK_TASKS
+from zray.protocol.limits import INLINE_BYTES_MAX, MAP_CHUNK_TASKS
+from zray.protocol.pickles import ONE_NONE
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
 from zray.serialization import blob
 from zray.serialization.exceptions import encode_exception
@@ -49,6 +50,7 @@ from zray.session.actors import ActorCall, ActorRoute
 from zray.session.batches import TaskBatch, TaskClass
 from zray.session.references import Key
 from zray.signals.interruptions import REENTRANT
+from zray.session.shared_argument import ONLY, Slots
 from zray.signals.locks import whole
 
 STREAMING = -1
@@ -195,6 +197,12 @@ class Runtime(Gets):
                         if shared is not None:
                             data, inputs = with_shared(self, args, shared), shared.inputs
                             keep = value if len(shared.places) == 1 else args
+                        elif len(args) == 1 and not streaming and self._is_to_come(value):
+                            with self.lock:
+                                self.session.now = time.monotonic()
+                                number = self.session.hold_follower(task_class, value.key, [value])
+                            self.submitted()
+                            return number
                     break
             else:
                 data = _dumps([args, kwargs] if kwargs else args, 5)
@@ -234,6 +242,10 @@ class Runtime(Gets):
             self.put_right()
             self._let_go(number, task_class.spec[3])
             raise
+
+    def _is_to_come(self, ref: ObjectRef[Any]) -> bool:
+        """Whether a ref is of this session, and its outcome is not here yet."""
+        return ref.client is self and ref.key not in self.results
 
     def _submit_packed(self, task_class: TaskClass, packed: Arguments) -> int:
         """Submit a task, or hold it back until its arguments are here. Needs the session's lock."""
@@ -455,8 +467,12 @@ class Runtime(Gets):
             if shared is not None and (ready := with_shared(self, args, shared)) is not None:
                 both = keep, value if len(shared.places) == 1 else args
                 number = self._send_call(route, method, returns, ready, None, both, retries)
-                if not self.origins.is_crowded():
-                    self.origins.called(number, (route.actor, method), shared.keys)
+                self.origins.called_with(number, route.actor, method, shared.keys)
+                return number
+            if len(args) == 1 and value.client is self:  # What follows, for two thirds.
+                slots, both = {value.key: ONLY}, (keep, value)
+                number = self._send_call(route, method, returns, ONE_NONE, slots, both, retries)
+                self.origins.called_with(number, route.actor, method, (value.key,))
                 return number
         packed = arguments_of(self.parcels, args, kwargs)
         if self.before_passing is not None and packed.keep:
@@ -507,9 +523,7 @@ class Runtime(Gets):
         if len(data) > INLINE_BYTES_MAX:
             packed = in_shared_memory(self, blob.Encoded.of_data(data), None, None)
             data, slots, rest["keep"] = packed.blob, packed.slots, (rest["keep"], packed.keep)
-        if self.closed:
-            self.check_usable()
-        return self._add_call(route, method, returns, data, slots, **rest)
+        return self._send_call(route, method, returns, data, slots, leaves=False, **rest)
 
     def _send_call(
         self,
@@ -517,70 +531,45 @@ class Runtime(Gets):
         method: str | bytes,
         returns: int,
         data: bytes,
-        slots: dict[Key, list[int | str]] | None,
+        slots: Slots | None,
         keep: object,
         retries: int,
+        leaves: bool = True,
     ) -> int:
         if self.closed:
             self.check_usable()
-        number = 0
+        session, lock, number, taken = self.session, self.lock, 0, 0
         try:
-            number = self._add_call(route, method, returns, data, slots, keep, retries)
-            self.call_submitted(route)
+            lock.acquire()
+            try:
+                route.check_room()
+                try:
+                    taken = session.tasks.take_numbers()
+                    if returns == STREAMING:
+                        session.streams.start(taken)
+                    arguments: bytes | None = data
+                    if slots:
+                        ready = session.arguments_ready(data, slots, route.actor)
+                        arguments = None if ready is None else ready[0]
+                    call = ActorCall(taken, method, returns, arguments, keep, retries)
+                    session.actors.call(route, call)
+                    if slots and arguments is None:
+                        session.now = time.monotonic()
+                        session.hold_call(route, taken, method, data, slots)
+                except BaseException:
+                    session.actors.disown(route, taken)
+                    lock.mend()
+                    raise
+                number = taken
+            finally:
+                lock.release()
+            if leaves:
+                self.call_submitted(route)
             return number
         except BaseException:
             self.put_right()
             self._let_go(number, returns)
             raise
-
-    def _add_call(
-        self,
-        route: ActorRoute,
-        method: str | bytes,
-        returns: int,
-        data: bytes,
-        slots: dict[Key, list[int | str]] | None,
-        keep: object,
-        retries: int,
-    ) -> int:
-        session, lock, number = self.session, self.lock, 0
-        lock.acquire()
-        try:
-            limit = route.pending_calls_max
-            is_full = 0 <= limit <= len(route.pending)
-            if not is_full and route.pending_bytes <= ACTOR_BACKLOG_BYTES_MAX:
-                try:
-                    number = session.tasks.take_numbers()
-                    if returns == STREAMING:
-                        session.streams.start(number)
-                    arguments: bytes | None = data
-                    if slots:
-                        ready = session.arguments_ready(data, slots, route.actor)
-                        arguments = None if ready is None else ready[0]
-                    call = ActorCall(number, method, returns, arguments, keep, retries)
-                    session.actors.call(route, call)
-                    if slots and arguments is None:
-                        session.now = time.monotonic()
-                        session.hold_call(route, number, method, data, slots)
-                except BaseException:
-                    session.actors.disown(route, number)
-                    lock.mend()
-                    raise
-                return number
-        finally:
-            lock.release()
-        if is_full:
-            raise errors.PendingCallsLimitError(
-                f"{len(route.pending)} calls wait for this actor and max_pending_calls is"
-                f" {limit}: get() some results first, or raise the limit",
-                limit=limit,
-            )
-        raise errors.PendingCallsLimitError(
-            f"{route.pending_bytes} bytes of arguments wait for this actor and"
-            f" {ACTOR_BACKLOG_BYTES_MAX} are the most: get() some results first, or put()"
-            " what several calls take and pass the ref",
-            limit=len(route.pending),
-        )
 
     # -- waiting -------------------------------------------------------------------------------
 

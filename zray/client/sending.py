@@ -213,15 +213,18 @@ class Sender:
         if route.process is None:
             self.submitted()
         elif len(route.outgoing) >= route.together:
+            route.streams_on()
             self.flush()
         elif len(route.pending) > 1:
             self._calls_again = True
             if self.waits_for_each or self.session.outbox.messages or not self.background.armed:
                 self.submitted()
-        elif self._calls_each_once and not self._calls_again:
-            self.flush_in_turn()
         else:
-            self.submitted()
+            route.together = route.together_min
+            if self._calls_each_once and not self._calls_again:
+                self.flush_in_turn()
+            else:
+                self.submitted()
 
     def waited_for_all(self, count: int) -> None:
         """A thread has waited for several outcomes together.

@@ -19,8 +19,12 @@ COPIED_VALUE_BYTES_MIN = 2 * 1024
 COPIED_BYTES_MAX = 256 * 1024
 """So much of a larger one is copied for calls that follow each other. Then it moves to shared
 memory, which costs as much once."""
-BATCH_TASKS_MAX = 128
-"""Tasks in one batch: one message, one queue entry. 128 hides the cost of the message."""
+BATCH_TASKS = 128
+"""Tasks in a full batch: one message, one queue entry. Each range of it takes all of it along."""
+
+BATCH_TASKS_MAX = 512
+"""The same of tasks that are so quick that a worker gets them whole. A batch costs three processes
+0.6 ms, which is more than 128 of these take."""
 
 BATCH_BYTES_MAX = 256 * 1024
 """A batch is closed early when its arguments reach this size: splitting it stays cheap."""
@@ -328,7 +332,7 @@ WHY_STEPS_MAX = 64
 
 assert BATCH_BYTES_MAX >= INLINE_BYTES_MAX, "one task must fit into a batch"
 assert MAILBOX_MESSAGE_BYTES_MAX > BATCH_BYTES_MAX + INLINE_BYTES_MAX
-assert BATCH_TASKS_MAX <= MAP_CHUNK_TASKS <= WORKER_BACKLOG_TASKS_MAX
+assert BATCH_TASKS <= BATCH_TASKS_MAX <= MAP_CHUNK_TASKS <= WORKER_BACKLOG_TASKS_MAX
 assert QUIET_US < LINGER_US < WORKER_BACKLOG_US
 assert RESULT_LINGER_US < RESULT_LINGER_MAX_US < WORKER_BACKLOG_US // 2, "it would run dry"
 assert EVENTS_BATCH_MAX * 1024 < EVENTS_BATCH_BYTES_MAX, "a name of 200 characters and 100 bytes"

@@ -136,6 +136,14 @@ def ended(blob: bytes, ending: bytes) -> bytes:
     return b"%b%b%b%b" % (_LONGER, len(blob).to_bytes(2, "big"), blob, ending)
 
 
+def before_ending(packed: bytes, ending: bytes) -> bytes | None:
+    """Return the short pickle that ended() has made arguments of; None: they are others."""
+    end = len(packed) - len(ending)
+    if packed.endswith(ending) and packed[:3] == _SHORT and packed[3] == end - 4:
+        return packed[4:end] if packed[4] == PICKLE else None
+    return None
+
+
 def parts_of(identity: ObjectId, found: bytes) -> bytes:
     """Return how arguments() begins for a call all of whose arguments lie in a part of an object.
 

@@ -12,6 +12,7 @@ Never   decides whether an actor restarts: the node does.
 from collections import deque
 from typing import Any
 
+from zray.errors import PendingCallsLimitError
 from zray.protocol import messages, outcome
 from zray.protocol.ids import (
     NODE_PREFIX_BYTES,
@@ -22,7 +23,7 @@ from zray.protocol.ids import (
     node_of,
     return_number,
 )
-from zray.protocol.limits import CALLS_BYTES_MAX, CALLS_MAX, PROTOCOL_VERSION
+from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX, CALLS_BYTES_MAX, CALLS_MAX, PROTOCOL_VERSION
 from zray.protocol.method_names import group_of
 from zray.protocol.packing import packb
 from zray.signals.steps import at_once, called, run_all
@@ -32,6 +33,8 @@ from .references import Key, References
 
 CALLS_TOGETHER, CALLS_TOGETHER_FAR = 64, 256
 """In a stream of calls, one message for so many. To another node each wakes six threads."""
+_TOGETHER_MAX, _TOGETHER_SHARE = 512, 4
+"""The same where four times as many have no outcome: the actor is not idle for want of these."""
 _ALL = slice(None)
 _WITH_OBJECTS = bytes([outcome.ARGUMENTS])
 NOTHING_LOST = -1
@@ -92,6 +95,7 @@ class ActorRoute:
         "restarts",
         "state",
         "together",
+        "together_min",
         "transferred",
         "unready",
         "watched",
@@ -127,13 +131,35 @@ class ActorRoute:
         """Lines of calls, each behind one that waits for its arguments."""
         self.overtaker = 0
         """The highest call that has left while lower ones waited."""
-        self.together = CALLS_TOGETHER
+        self.together = self.together_min = CALLS_TOGETHER
         """So many leave at once, although more may follow."""
         self.transferred: list[bytes] = []
         """The large arguments of the last call that had some, and left alone."""
         self.watched = False
         self.resent = False
         """Calls of a dead incarnation wait to be sent again: a late reply may still end them."""
+
+    def check_room(self) -> None:
+        """Raise PendingCallsLimitError where one more call would be too much."""
+        count, limit = len(self.pending), self.pending_calls_max
+        if 0 <= limit <= count:
+            raise PendingCallsLimitError(
+                f"{count} calls wait for this actor and max_pending_calls is"
+                f" {limit}: get() some results first, or raise the limit",
+                limit=limit,
+            )
+        if self.pending_bytes > ACTOR_BACKLOG_BYTES_MAX:
+            raise PendingCallsLimitError(
+                f"{self.pending_bytes} bytes of arguments wait for this actor and"
+                f" {ACTOR_BACKLOG_BYTES_MAX} are the most: get() some results first, or put()"
+                " what several calls take and pass the ref",
+                limit=count,
+            )
+
+    def streams_on(self) -> None:
+        """As many calls as go together are about to leave: of a long stream more do next time."""
+        share = len(self.pending) // _TOGETHER_SHARE
+        self.together = max(self.together_min, min(share, _TOGETHER_MAX))
 
 
 class ActorCalls:
@@ -471,7 +497,7 @@ class ActorCalls:
                 self._send_again(route, self._sent(route))
             route.process = process
             is_near = process[:NODE_PREFIX_BYTES] == self.references.node[:NODE_PREFIX_BYTES]
-            route.together = CALLS_TOGETHER if is_near else CALLS_TOGETHER_FAR
+            route.together = route.together_min = CALLS_TOGETHER if is_near else CALLS_TOGETHER_FAR
             self._look_for_place(route)
             if route.outgoing:
                 self.dirty[actor] = route

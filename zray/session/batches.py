@@ -11,12 +11,20 @@ from typing import Any
 
 from zray.protocol import outcome
 from zray.protocol.ids import ObjectId, ProcessId
-from zray.protocol.limits import TASK_ESTIMATE_US, WORTH_A_WORKER_US
+from zray.protocol.limits import (
+    BATCH_TASKS,
+    BATCH_TASKS_MAX,
+    TASK_ESTIMATE_US,
+    WORKER_BACKLOG_US,
+    WORTH_A_WORKER_US,
+)
 
 MODE_CALLS = 0
 MODE_MAP = 1
 _SURELY_LONG_US = 20_000
 """For less a worker may have had to wait for its CPU: that says little of the next task."""
+_QUICK_US = 2 * WORKER_BACKLOG_US / BATCH_TASKS_MAX
+"""The largest batch of such tasks leaves the node in a range or two."""
 
 Extent = tuple[int, int]
 """Where it begins, and its bytes."""
@@ -41,6 +49,7 @@ class TaskClass:
         "returns",
         "shape",
         "spec",
+        "together",
     )
 
     def __init__(
@@ -63,6 +72,8 @@ class TaskClass:
         """Several may lie at a leased worker: should it die, nobody knows which had begun."""
         self.each_us: float = TASK_ESTIMATE_US
         """What its last tasks have taken, of those whose workers have said so."""
+        self.together = BATCH_TASKS
+        """So many tasks fill a batch."""
         self.open_calls: list[bytes] = []
         self.open_first = 0
         self.open_bytes = 0
@@ -78,6 +89,7 @@ class TaskClass:
         if mean_us < _SURELY_LONG_US:
             mean_us = min(mean_us, 3 * self.each_us + WORTH_A_WORKER_US)
         self.each_us += (mean_us - self.each_us) * count / (count + 2)
+        self.together = BATCH_TASKS_MAX if self.each_us < _QUICK_US else BATCH_TASKS
 
 
 class InPlaceCall:

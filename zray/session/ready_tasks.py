@@ -34,7 +34,7 @@ class ReadyTasks(dict[int, ReadyTask]):
                 continue
             task_class, arguments, _keep, inputs = head
             tasks, nbytes = [head], len(arguments)
-            for task in map(self.get, range(first + 1, first + BATCH_TASKS_MAX)):
+            for task in map(self.get, range(first + 1, first + task_class.together)):
                 if task is None or task[0] is not task_class or task[3] != inputs:
                     break
                 if nbytes >= BATCH_BYTES_MAX:

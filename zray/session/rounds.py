@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
-from zray.protocol.limits import BATCH_TASKS_MAX, LEASED_TASK_US, WORTH_A_WORKER_US
+from zray.protocol.limits import BATCH_TASKS, LEASED_TASK_US, WORTH_A_WORKER_US
 
 if TYPE_CHECKING:
     from .batches import TaskClass
@@ -58,7 +58,7 @@ class Rounds:
             self._count += count
             self._messages += 1
         else:
-            self._count = BATCH_TASKS_MAX
+            self._count = BATCH_TASKS
 
     def ended(self) -> None:
         """No task is under way any more."""
@@ -84,7 +84,7 @@ class Rounds:
 
     def _parts_of(self, task_class: TaskClass, count: int, is_awaited: bool) -> int:
         """Return into how many parts so many tasks are divided; 0: they are for the node."""
-        if not (1 < count < BATCH_TASKS_MAX and task_class.may_lease and self.resources):
+        if not (1 < count < BATCH_TASKS and task_class.may_lease and self.resources):
             return 0
         if self._leases.threads or task_class.each_us > LEASED_TASK_US:
             return 0  # Of threads each waits for its own task.

@@ -15,6 +15,7 @@ import msgpack
 
 from zray.protocol import messages, outcome
 from zray.protocol.ids import (
+    TASK_NUMBER_MAX,
     ObjectId,
     ProcessId,
     node_of,
@@ -34,7 +35,7 @@ from .held import Complete, Held, HeldActorCall, HeldCall, HeldTask, Whose, leve
 from .lingering import Lingering
 from .outbox import Outbox
 from .references import Key, References
-from .shared_argument import SharedArguments, Slots, Taken, inputs_in
+from .shared_argument import ONLY, SharedArguments, Slots, Taken, inputs_in
 from .streams import Streams
 from .tasks import Tasks
 
@@ -371,6 +372,22 @@ class Session:
         level = level_of(self.held_tasks, slots)
         number = self.tasks.held_numbers.take(task_class, level)
         self.submit_held(task_class, number, blob, slots, keep, level)
+        return number
+
+    def hold_follower(self, task_class: TaskClass, key: Key, keep: object) -> int:
+        """Do as hold_task() does for a task whose only argument is an outcome: f(g(x))."""
+        if type(key) is not int or key in self.results or key in self.references.adopted:
+            return self.hold_task(task_class, ONE_NONE, {key: ONLY}, keep)
+        before = self.held_tasks.get(key & TASK_NUMBER_MAX)
+        level = 0 if before is None else before.level + 1
+        number = self.tasks.held_numbers.take(task_class, level)
+        held = HeldTask(self, task_class, number, ONE_NONE, {key: ONLY}, keep, level)
+        held.since = self.now
+        self.held_tasks[number] = held
+        if key in self.held:
+            self.held[key].append(held)
+        else:
+            self.held[key] = [held]
         return number
 
     def linger(self, task_class: TaskClass, blob: bytes, inside: list[Key], keep: object) -> int:

@@ -17,6 +17,8 @@ from .references import Key
 
 Slots = dict[Key, list[int | str]]
 """The positions and names of the arguments that take the value of an object."""
+ONLY: list[int | str] = [0]
+"""Those of a call's only argument, for all such calls: nobody changes it."""
 Filled = dict[int | str, tuple[ObjectId, bytes]]
 """The id and the outcome of an object, by position or name."""
 

@@ -108,7 +108,7 @@ class Tasks:
             if not kept or kept[-1] is not keep:
                 kept.append(keep)
         calls.append(arguments)  # Last: from here on it is submitted, whoever is cut off.
-        if len(calls) >= BATCH_TASKS_MAX or task_class.open_bytes >= BATCH_BYTES_MAX:
+        if len(calls) >= task_class.together or task_class.open_bytes >= BATCH_BYTES_MAX:
             self._close(task_class)
         return number
 

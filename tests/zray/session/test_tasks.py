@@ -14,7 +14,7 @@ import pytest
 from tests.task_client import ERROR, ME, NODE, ONE, TWO, Client
 from zray.errors import RemoteProtocolError
 from zray.protocol import frames, messages, outcome
-from zray.protocol.limits import BATCH_TASKS_MAX
+from zray.protocol.limits import BATCH_TASKS, BATCH_TASKS_MAX
 from zray.session.batches import MODE_MAP
 
 
@@ -44,9 +44,21 @@ def test_numbers_are_consecutive_whatever_comes_between(client: Client) -> None:
 
 
 def test_a_full_batch_leaves_by_itself(client: Client) -> None:
-    for _ in range(BATCH_TASKS_MAX + 1):
+    for _ in range(BATCH_TASKS + 1):
         client.tasks.submit(client.plain, b"", None)
-    assert [rows[0][2] for (rows,) in client.sent(messages.SUBMIT)] == [BATCH_TASKS_MAX]
+    assert [rows[0][2] for (rows,) in client.sent(messages.SUBMIT)] == [BATCH_TASKS]
+
+
+def test_batches_are_larger_as_long_as_their_tasks_are_quick(client: Client) -> None:
+    def sizes_after(each_us: float) -> list[int]:
+        client.plain.took(each_us, 1000)
+        client.outbox.messages.clear()
+        for _ in range(BATCH_TASKS_MAX):
+            client.tasks.submit(client.plain, b"", None)
+        return [rows[0][2] for (rows,) in client.sent(messages.SUBMIT)]
+
+    assert sizes_after(2) == [BATCH_TASKS_MAX]
+    assert sizes_after(100) == [BATCH_TASKS] * (BATCH_TASKS_MAX // BATCH_TASKS)
 
 
 def test_a_batch_has_the_same_large_arguments_elsewhere(client: Client) -> None:
