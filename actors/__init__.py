@@ -21,6 +21,7 @@ Map (P = pure machine: events in, commands out; S = shell: sockets, files, proce
     absent_arguments.py  S  calls whose arguments are elsewhere, in a program that must not wait
     work.py          P  the queue: ranges of tasks, calls, actors to start and to end
     task_runner.py   S  tasks, in the main thread
+    task_calls.py    S  one task: arguments, the call, retries, outcomes
     steps.py         P  items of a range that were claimed together, and how far they go
     surroundings.py  S  undoes what a task has changed of its process
     devices.py       S  which GPUs and other devices user code sees

@@ -322,11 +322,11 @@ class ActorRunner:
             ):
                 return
             items.popleft()
-            last[client] = call.number
+            number = last[client] = call.number
             if far is not None:
-                far[call.number] = None
+                far[number] = None
             if not calls.cancelled or not calls.was_cancelled(call):
-                begun[place] = call.number
+                begun[place] = number
                 context.main = instance.running
                 try:
                     calls.execute(instance, call, instance.running, stretch)

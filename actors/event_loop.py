@@ -391,7 +391,7 @@ class EventLoop:
             if instance.ended or (runner.cancelled and runner.was_cancelled(call)):
                 self._call_ended(instance)
                 continue
-            self._begin(instance, group, instance.methods[call.method], call)
+            self._begin(instance, group, instance.method(call.method), call)
 
     def flush_soon(self) -> None:
         """Send what is done when the coroutines that can run have run."""

@@ -28,6 +28,8 @@ _PRINTED_NAME_LEN_MAX = 100
 
 _METHOD_OPTIONS = "__zray_method_options__"
 TERMINATE = "__ray_terminate__"
+METHODS_KEPT_MAX = 1024
+"""With their options: a caller may give each call another name."""
 _LATE_MIN = 64
 """So many numbers are kept before somebody looks which may go."""
 
@@ -232,8 +234,11 @@ class Instance:
         """
         found = self.methods.get(wire_name)
         if found is None:
-            found = self.methods[wire_name] = self._resolve(wire_name)
+            found = self._resolve(wire_name)
             found.writable = self.writable
+            if len(self.methods) >= METHODS_KEPT_MAX:
+                self.methods.clear()
+            self.methods[wire_name] = found
         return found
 
     def _resolve(self, wire_name: str | bytes) -> Method:

@@ -120,7 +120,7 @@ class Running:
                 rows.append(_waiting(item, names))
             elif type(item) is TaskRange and item.direct:
                 task = object_id(item.client, item.first + item.next)
-                rows.append({"task": task, "name": item.task_class.name, "actor": b""})
+                rows.append({"task": task, "name": item.name_of(item.next), "actor": b""})
             elif type(item) is ActorStart:
                 name = f"{item.details['class']}.__init__"
                 rows.append({"task": item.actor, "name": name, "actor": item.actor})

@@ -1,9 +1,8 @@
 """Runs tasks in the worker's main thread.
 
 What    Takes items of a range in small steps that grow while they are quick, so that what has not
-        begun can be taken back; catches what user code raises; retries where the options say so.
-Never   lets an exception of user code end the worker (sys.exit and crashes aside), or runs a task
-        that was cancelled before it began.
+        begun can be taken back; sends their outcomes. task_calls.py runs each of them.
+Never   runs a task that was cancelled before it began.
 """
 
 from __future__ import annotations
@@ -13,15 +12,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import msgpack
 
 from zray.client.execution import Execution, Place
-from zray.client.runtime import STREAMING
 from zray.protocol import outcome
-from zray.protocol.cancelled import task_cancelled
-from zray.protocol.ids import return_number
 from zray.protocol.limits import INLINE_BYTES_MAX, LEASED_TASK_US
 from zray.protocol.packing import packer
 from zray.serialization import blob
@@ -31,14 +27,14 @@ from zray.store.ended_tasks import TaskNotes
 from . import context
 from .cpu_lending import Lender
 from .events import TASK
-from .interrupts import Interrupts, invoke, invoke_each, is_of_cancel
+from .interrupts import Interrupts, invoke_each
 from .long_tasks import LongTasks
 from .map_items import are_plain, share_parts
 from .outbound import failed_items
-from .parts import parts_of
 from .prefetch import TASKS_MAX, Prefetch
 from .steps import Step
 from .surroundings import Surroundings
+from .task_calls import TaskCalls, WorkerExitError
 from .work import TaskClass, TaskRange
 from .worker import Worker
 
@@ -48,16 +44,6 @@ _STEP_MAX = 256
 _TIMED_EVERY = 8
 """Of so many single tasks a lease holder hears how long one took: that message costs more."""
 _PICKLE, _BLOB = outcome.PICKLE, outcome.BLOB
-
-
-class WorkerExitError(BaseException):
-    """A task has called sys.exit(): the worker ends, as if it had crashed."""
-
-    def __init__(self, code: object) -> None:
-        super().__init__(code)
-        self.status = code if isinstance(code, int) else 0 if code is None else 1
-        # Its last words: they reach who asked for the task.
-        sys.stderr.write(f"SystemExit: {0 if code is None else code}\n")
 
 
 class TaskRunner:
@@ -77,8 +63,7 @@ class TaskRunner:
         self._items: tuple[tuple[bytes, int], list[Any]] = ((b"", 0), [])
         """Whose map and which, and its items, for its next range; what they refer to lives as long.
         Not for the next map of equal items: the functions may have changed them."""
-        self._yielded: list[Any] = []
-        """By the generator that runs, of a task with several returns."""
+        self.calls = TaskCalls(workplace)
         self._current: Step | None = None
         self._singles = 0
         self._pack = packer()
@@ -131,12 +116,16 @@ class TaskRunner:
         workplace, lender, surroundings = self.workplace, self._lender, self.surroundings
         # A lease holder sends few at a time, and quick ones.
         step = work.count if work.direct else 1
+        # Who has a name of its own has an event of its own.
+        step_max = 1 if work.task_class.has_names else _STEP_MAX
         while True:
-            low, high = workplace.queue.claim(work, step)
+            low, high = workplace.queue.claim(work, min(step, step_max))
             if low >= high:
                 break
             if high - low > 1 or work.direct or workplace.outbound.unsent:
                 workplace.runtime.background.arm_late()
+            if step_max == 1:
+                running.name = work.name_of(low)
             started = _now()
             self._step(work, running, items, low, high, started)
             if surroundings.changed:
@@ -157,11 +146,13 @@ class TaskRunner:
         if low >= high:
             return
         task_class, started = work.task_class, _now()
+        if task_class.has_names:
+            running.name = work.name_of(low)
         if work.cancelled is None:
-            found = self._run_one(running, task_class, calls[low])
+            found = self.calls.run_one(running, task_class, calls[low])
             self.values.in_place.end()
         else:
-            found = self._cancelled(task_class, work.client, work.first + low)
+            found = self.calls.cancelled(running.name, work.client, work.first + low)
         is_special = found[0] != _PICKLE and found[0] != _BLOB
         ended = _now()
         self._ran(work, low, started, ended, 1, is_special and found[0] == outcome.ERROR)
@@ -205,8 +196,8 @@ class TaskRunner:
                     self._items = (which, items)
                 return self._items[1]
             self.let_go()
-            calls: list[Any] = msgpack.unpackb(work.payload)
-            return calls
+            work.calls = calls = msgpack.unpackb(work.payload)
+            return cast("list[Any]", calls)
         except BaseException as error:  # Whatever it is, the caller gets it.
             return error
 
@@ -229,7 +220,7 @@ class TaskRunner:
         started: float,
     ) -> None:
         if isinstance(items, BaseException):
-            found = self.values.make_error(items, work.task_class.name)
+            found = self.values.make_error(items, running.name)
             self._send(work, low, [found] * (high - low) * max(1, work.task_class.returns), started)
         elif work.mode == MODE_MAP and not work.task_class.runs_singly:
             self._step_map(work, running, items, low, high, started)
@@ -242,7 +233,7 @@ class TaskRunner:
         special = any(found[0] != _PICKLE and found[0] != _BLOB for found in outcomes)
         returns = max(1, work.task_class.returns)
         ended, count = _now(), len(outcomes) // returns
-        if work.direct:
+        if work.is_told_by_worker:
             failed = len(failed_items(outcomes, low, count)) if special else 0
             self._ran(work, low, started, ended, count, failed)
         # What it waited for arguments tells nothing of how long such a task runs.
@@ -271,8 +262,8 @@ class TaskRunner:
     def _ran(
         self, work: TaskRange, low: int, started: float, ended: float, count: int, failed: int
     ) -> None:
-        """Note what a lease holder has sent: the node hears of it from nobody else."""
-        name, number = work.task_class.name, work.first + low
+        """Note what a lease holder has sent, or what has a name: the node has no event of it."""
+        name, number = work.name_of(low), work.first + low
         self.workplace.events.ran(TASK, name, work.client, number, started, ended, count, failed)
 
     # -- calls -----------------------------------------------------------------------------------
@@ -290,9 +281,9 @@ class TaskRunner:
         returns = task_class.returns
         step = self._current = Step(work, running, low, high, started)
         outcomes = step.outcomes
-        run_one: Callable[[Execution, TaskClass, Any], bytes] = self._run_one
+        run_one: Callable[[Execution, TaskClass, Any], bytes] = self.calls.run_one
         if work.mode == MODE_MAP:
-            run_one = self._run_item
+            run_one = self.calls.run_item
         else:
             step.calls = calls
         notes = self._notes_for(work, low)
@@ -305,7 +296,7 @@ class TaskRunner:
                 if notes is not None:
                     notes.begun(item)
                 if work.cancelled is not None and item in work.cancelled:
-                    found = self._cancelled(task_class, work.client, work.first + item)
+                    found = self.calls.cancelled(running.name, work.client, work.first + item)
                     outcomes.extend([found] * max(1, returns))
                     if notes is not None:
                         self._note_end(notes, step, item)
@@ -317,7 +308,7 @@ class TaskRunner:
                 if returns == 1:
                     outcomes.append(run_one(running, task_class, calls[item]))
                 else:
-                    outcomes.extend(self._run_many(running, task_class, calls[item]))
+                    outcomes.extend(self.calls.run_many(running, task_class, calls[item]))
                 if notes is not None:
                     self._note_end(notes, step, item)
                 if self._prefetch.held:
@@ -450,119 +441,9 @@ class TaskRunner:
             ((each.client, each.first + item), data) for each, item, data in ahead[:TASKS_MAX]
         )
 
-    def _run_one(self, running: Execution, task_class: TaskClass, data: bytes) -> bytes:
-        try:
-            args, kwargs = self.values.load_arguments(data, task_class.writable)
-            if task_class.retry_types is None:
-                value = invoke(task_class.function, args, kwargs)
-            else:
-                value = self._retrying(running, task_class, data, args, kwargs)
-            return self.values.make_outcome(value, running.client, running.number)
-        except BaseException as error:
-            return self._failed(running, task_class, error)
-
-    def _run_item(self, running: Execution, task_class: TaskClass, item: Any) -> bytes:
-        """Run an item of a map as if it had been sent alone."""
-        try:
-            if task_class.retry_types is None:
-                value = invoke(task_class.function, (item,), {})
-            else:
-                value = self._retry_item(running, task_class, item)
-            return self.values.make_outcome(value, running.client, running.number)
-        except BaseException as error:
-            return self._failed(running, task_class, error)
-
-    def _retrying(
-        self,
-        running: Execution,
-        task_class: TaskClass,
-        data: bytes,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-    ) -> Any:
-        """Call again where it raises one of retry_exceptions; the last error stands."""
-        attempts, retry_types = task_class.retries, task_class.retry_types
-        assert isinstance(retry_types, tuple)
-        while True:
-            try:
-                return self._call(running, task_class, args, kwargs)
-            except retry_types:
-                if attempts == 0 or running.is_cancelled:
-                    raise
-            attempts -= 1 if attempts > 0 else 0
-            # Fresh ones: the failed try may have changed its arguments.
-            args, kwargs = self.values.load_arguments(data, task_class.writable)
-
-    def _call(
-        self,
-        running: Execution,
-        task_class: TaskClass,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-    ) -> Any:
-        value = invoke(task_class.function, args, kwargs)
-        returns = task_class.returns
-        work = self.values.work
-        if returns == STREAMING and work is not None and work.again:
-            last = work.again - 1
-            return self.workplace.streams.run_again(value, running.client, running.number, last)
-        if returns == STREAMING:
-            return self.workplace.streams.run(
-                value, running.client, running.number, task_class.backlog
-            )
-        if returns <= 1:
-            return value
-        self._yielded = []
-        return parts_of(value, returns, f"task {task_class.name}", yielded=self._yielded)
-
-    def _run_many(self, running: Execution, task_class: TaskClass, data: bytes) -> list[bytes]:
-        """Run a task of none, several, or streamed returns."""
-        returns = task_class.returns
-        client, number = running.client, running.number
-        self._yielded = []
-        value: Any = self._yielded
-        failed: list[bytes] = []
-        try:
-            args, kwargs = self.values.load_arguments(data, task_class.writable)
-            if task_class.retry_types is None:
-                value = self._call(running, task_class, args, kwargs)
-            else:
-                value = self._retrying(running, task_class, data, args, kwargs)
-        except BaseException as error:
-            value = self._yielded
-            failed = [self._failed(running, task_class, error)] * (max(1, returns) - len(value))
-        if returns <= 0:
-            value = None if returns == 0 else value
-            return failed or [self.values.make_outcome(value, client, number)]
-        return [
-            self._part(running, task_class, part, return_number(number, index))
-            for index, part in enumerate(value)
-        ] + failed
-
-    def _part(self, running: Execution, task_class: TaskClass, value: Any, number: int) -> bytes:
-        """One of several returns: one that can't be pickled does not spoil the others."""
-        try:
-            return self.values.make_outcome(value, running.client, number)
-        except BaseException as error:
-            return self._failed(running, task_class, error)
-
-    # -- what goes wrong ---------------------------------------------------------------------------
-
-    def _failed(self, running: Execution, task_class: TaskClass, error: BaseException) -> bytes:
-        if isinstance(error, SystemExit):
-            raise WorkerExitError(error.code)
-        if running.is_cancelled and is_of_cancel(error):
-            return self._cancelled(task_class, running.client, running.at(), had_begun=True)
-        return self.values.make_error(error, task_class.name)
-
-    def _cancelled(self, task_class: TaskClass, *run: Any, had_begun: bool = False) -> bytes:
-        what = f"task {task_class.name} was cancelled"
-        error = task_cancelled(what, *run, had_begun=had_begun)
-        return self.values.make_error(error, task_class.name)
-
     def cancel_waiting(self, work: TaskRange, item: int) -> None:
         """An item that has not begun was cancelled: say so at once, not when its turn comes."""
-        found = self._cancelled(work.task_class, work.client, work.first + item)
+        found = self.calls.cancelled(work.name_of(item), work.client, work.first + item)
         self.workplace.outbound.cancelled(work, item, found)
 
     # -- map -------------------------------------------------------------------------------------
@@ -582,7 +463,7 @@ class TaskRunner:
         while step.low < step.high:
             low = step.low
             if work.cancelled is not None and low in work.cancelled:
-                found = self._cancelled(task_class, work.client, work.first + low)
+                found = self.calls.cancelled(running.name, work.client, work.first + low)
                 self._send(work, low, [found], step.started)
                 step.low, step.started = low + 1, _now()
                 continue
@@ -605,7 +486,7 @@ class TaskRunner:
                     invoke_each(task_class.function, batch, values.append)
                 else:
                     for item in batch:
-                        values.append(self._retry_item(running, task_class, item))
+                        values.append(self.calls.retry_item(running, task_class, item))
             except BaseException as error:
                 # The failed item's number is at(), so its value must be counted out last.
                 failed = self._failed_item(step, error)
@@ -622,31 +503,15 @@ class TaskRunner:
             self.workplace.queue.unclaim(work, step.low)
 
     def _failed_item(self, step: Step, error: BaseException) -> bytes:
-        work, running = step.work, step.running
+        running = step.running
         try:
-            return self._failed(running, work.task_class, error)
+            return self.calls.failed(running, error)
         except WorkerExitError:
             running.values = None
             with self.workplace.queue.lock:
                 self._current = None
             self._send_rest(step, step.values)
             raise
-
-    def _retry_item(self, running: Execution, task_class: TaskClass, item: Any) -> Any:
-        attempts, retry_types = task_class.retries, task_class.retry_types
-        assert isinstance(retry_types, tuple)
-        while True:
-            try:
-                return invoke(task_class.function, (item,), {})
-            except retry_types:
-                if attempts == 0 or running.is_cancelled:
-                    raise
-            attempts -= 1 if attempts > 0 else 0
-            # A fresh one: the failed try may have changed it.
-            assert self._current is not None
-            work = self._current.work
-            items = self.values.load_items(work.payload, task_class.writable)
-            item = items[running.at() - work.first]
 
     def _send_rest(self, step: Step, values: list[Any]) -> None:
         """Send those values of a map that were not sent while an item took long."""
@@ -669,7 +534,7 @@ class TaskRunner:
         if encoded is not None and self._send_list(work, low, values, started, encoded):
             return
         outcomes = [
-            self._part(running, work.task_class, value, work.first + low + index)
+            self.calls.part(running, value, work.first + low + index)
             for index, value in enumerate(values)
         ]
         self._send(work, low, outcomes, started)

@@ -101,6 +101,7 @@ class Values:
         """Those of them that calls take one after the other."""
         self._filled: dict[Any, Any] | None = None
         """What the last call took that was read without these."""
+        self._in_a_row = 0
         self.has_more = False
         """One more is kept since then. It may have taken another's place, as new weights do."""
 
@@ -144,7 +145,7 @@ class Values:
                 self.kept[identity] = True
                 args[position] = runtime.objects.value_again(key, known, False, blob.decode)
             else:  # Memory was short, and it has moved.
-                self._taken = None
+                self._taken = self._filled = None
                 args[position] = self.fetch(identity, known)
         return tuple(args), kwargs
 
@@ -160,6 +161,8 @@ class Values:
             if len(contained) <= _REFS_KEPT_MAX and get_ident() == self.keeper:
                 self._keep_refs(contained)
             return value
+        if data[0] == outcome.NAMED:
+            return self._load(outcome.without_name(data), writable)
         if data[0] == outcome.IN_PLACE:
             return self.in_place.read(data, writable=writable)
         if data[0] != outcome.ARGUMENTS:
@@ -197,8 +200,9 @@ class Values:
     def _note_taken(self, filled: dict[Any, Any]) -> None:
         """A call has been read. Where it is the second in a row with these, more are to come."""
         if filled is not self._filled:  # Endings has the same dict for all that end alike.
-            self._filled = filled
-        elif self._taken is None:
+            self._filled, self._in_a_row = filled, 0
+        self._in_a_row += 1
+        if self._in_a_row > 1 and self._in_a_row.bit_count() == 1:  # Ever less often in vain.
             self._taken = kept_arguments(filled, self.kept, self.runtime.session.references)
 
     def _came_along(self, identity: bytes, found: bytes) -> None:
@@ -397,7 +401,7 @@ class Values:
                         self._close_parcel()
                     key = runtime.session.references.key_of(identity)
                     del self.kept[identity]
-                    self._taken = None
+                    self._taken = self._filled = None
                     runtime.objects.kept_views.pop(key, None)
                     runtime.garbage.append(key)
 

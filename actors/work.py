@@ -12,6 +12,7 @@ from collections import deque
 from typing import Any
 
 from zray.client.execution import Place
+from zray.protocol.task_names import calls_in, has_names, name_at
 
 _LOOKS = 8
 
@@ -35,6 +36,7 @@ class TaskClass:
         "function",
         "function_id",
         "group",
+        "has_names",
         "looks_left",
         "name",
         "number",
@@ -71,6 +73,8 @@ class TaskClass:
         """Whether arrays among the arguments are copied at once."""
         self.looks_left = _LOOKS if len(spec) > 12 and type(spec[12]) is list and spec[12] else 0
         """What it uses is to be learnt: so many runs of it are measured, however quick."""
+        self.has_names = has_names(spec)
+        """Each of its tasks has a name of its own."""
         self.function: Any = None
         self.place: Place | None = None
         """Of the task that ran last: mostly the next one's too."""
@@ -81,6 +85,7 @@ class TaskRange:
 
     __slots__ = (
         "again",
+        "calls",
         "cancelled",
         "client",
         "count",
@@ -132,6 +137,21 @@ class TaskRange:
         """What its last long task has used, for the next report: see usage.py."""
         self.held: list[Any] = []
         """Keys of arguments that the lease holder has transferred to us: given up at the end."""
+        self.calls: list[bytes] | None = None
+        """The arguments of all items, once somebody has looked at them."""
+
+    @property
+    def is_told_by_worker(self) -> bool:
+        """Whether the events of its tasks are ours to make; else the node does, of our reports."""
+        return self.direct or (self.task_class.has_names and not self.again)
+
+    def name_of(self, item: int) -> str:
+        """Return the name of a task."""
+        if not self.task_class.has_names:
+            return self.task_class.name
+        if self.calls is None:
+            self.calls = calls_in(self.payload)
+        return name_at(self.calls, item) or self.task_class.name
 
 
 class ActorCall:

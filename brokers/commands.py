@@ -254,9 +254,10 @@ def _claim_refused(node: NodeParts, command: scheduling.ClaimRefused) -> None:
 
 
 def _cancelled_early(node: NodeParts, command: scheduling.Cancelled) -> None:
-    work, task_class = command.work, command.work.task_class
-    for item in command.items:
-        _cancelled(node, task_class.client, work.first, item, task_class.name)
+    work = command.work
+    for name, items in work.by_name(command.items):
+        for item in items:
+            _cancelled(node, work.task_class.client, work.first, item, name)
 
 
 def _claimed(node: NodeParts, command: scheduling.Claimed) -> None:

@@ -178,7 +178,7 @@ def run_again(node: NodeParts, command: RunAgain) -> None:
     work = Range(task_class, first, count, command.low, command.high, mode, payload, retries)
     work.record = batch.position
     if not node.scheduler.places.could_run(work.shape):
-        fail(f"no node that is there could run its task {task_class.name}")
+        fail(f"no node that is there could run its task {work.name_of(work.low)}")
         return
     node.scheduler.run_again(work)
 

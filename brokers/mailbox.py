@@ -45,7 +45,10 @@ def _finished(
 ) -> None:
     reports = message[3]
     names = node.scheduler.books.function_names(process.identity, reports)
-    node.catalog.tasks_finished(process.identity, process.pid, reports, names)
+    functions = [name for name in names if name is not None]
+    if functions:
+        told = [each for each, name in zip(reports, names, strict=True) if name is not None]
+        node.catalog.tasks_finished(process.identity, process.pid, told, functions)
     node.scheduler.finished(process.identity, reports, node.loop.now)
 
 

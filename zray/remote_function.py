@@ -24,6 +24,7 @@ from zray.client.groups import check_request, where_of
 from zray.client.runtime import STREAMING, Runtime
 from zray.method_arguments import fitting
 from zray.options.table import TaskOptions
+from zray.protocol.task_names import head_for
 from zray.refs import ObjectRef
 from zray.serialization import constants
 from zray.serialization.reducers import dump_by_value
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
     from zray.serialization.made_anew import Family
 
 _VARIANTS_MAX = 256
+_NAMES_MAX = 32
+"""So many names of a function's tasks are of kinds, it seems. With more each task has its own."""
 _MARSHAL_VERSION = 2
 _OPTION_MODULES = ("zray.util.scheduling_strategies", "zray.util.placement_group")
 """Values of options that programs make anew for each call: their fields say all."""
@@ -131,10 +134,12 @@ class _Sent(NamedTuple):
 class _Code:
     """What a function and its variants by .options() share: its bytes travel once."""
 
-    __slots__ = ("sent",)
+    __slots__ = ("names", "sent")
 
     def __init__(self) -> None:
         self.sent: _Sent | None = None
+        self.names = 0
+        """How many variants were given one."""
 
 
 def _sent(runtime: Runtime, function: Callable[..., Any], *, alone: bool) -> _Sent:
@@ -187,6 +192,8 @@ class RemoteFunction(CalledWithOptions):
         """Something stands in its place at the worker."""
         self._code = code if code is not None and not self._has_one_ref else _Code()
         self._name = options.name or str(getattr(function, "__name__", function))
+        self._has_names = False
+        """Whether it submits for _Named, and for nobody else."""
         self._returns = returns_of(options.num_returns, function)
         if options.speculate and self._returns == STREAMING:
             options.refuse_speculation()
@@ -222,14 +229,40 @@ class RemoteFunction(CalledWithOptions):
         """Return the same function with other options (see docs/reference/options.md)."""
         key = key_of(options)
         variant = None if key is None else self._variants.get(key)
-        if variant is None:
-            code = None if self._has_one_ref else self._code
-            variant = RemoteFunction(self._function, self._options.merged(options), code)
-            if key is not None:
-                if len(self._variants) >= _VARIANTS_MAX:
-                    self._variants.clear()
-                self._variants[key] = variant
+        if variant is not None:
+            return variant
+        if "name" in options:
+            self._code.names += 1
+            if self._code.names > _NAMES_MAX and (named := self._named(options)) is not None:
+                return named
+        return self._variant(key, self._options.merged(options))
+
+    def _variant(
+        self, key: Any, options: TaskOptions, *, has_names: bool = False
+    ) -> RemoteFunction:
+        """Make one with other options, and keep it by their key where they have one."""
+        code = None if self._has_one_ref else self._code
+        variant = RemoteFunction(self._function, options, code)
+        variant._has_names = has_names
+        if key is not None:
+            if len(self._variants) >= _VARIANTS_MAX:
+                self._variants.clear()
+            self._variants[key] = variant
         return variant
+
+    def _named(self, options: dict[str, Any]) -> RemoteFunction | None:
+        """Return one whose tasks take their name along; None: they need a class of that name."""
+        others = options.copy()
+        name = others.pop("name")
+        head, key = head_for(name), key_of(others)
+        if head is None or key is None:
+            return None
+        unnamed = self._variants.get(("unnamed", key))
+        if unnamed is None:
+            unnamed = self._variant(("unnamed", key), self._options.merged(others), has_names=True)
+        # What tasks take is learnt by name, and second runs are told from first ones by it.
+        is_apart = unnamed._options.speculate or unnamed._options.learns
+        return None if is_apart else _Named(unnamed, name, head)
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
         """Submit one task; returns its ObjectRef (a list, a generator or None by num_returns).
@@ -239,9 +272,12 @@ class RemoteFunction(CalledWithOptions):
             SerializationError: the function or an argument cannot be pickled.
             UnschedulableError: no node could ever meet the resources asked for.
         """
+        return self._submit(args, kwargs, b"")
+
+    def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any], head: bytes) -> Any:
         runtime = current.runtime_if_ready()
         if runtime is not None and runtime.lock._is_owned() and runtime.is_interrupted():
-            return runtime.put_off.add(partial(self.remote, *args, **kwargs), self._returns)
+            return runtime.put_off.add(partial(self._submit, args, kwargs, head), self._returns)
         if (
             runtime is None
             or runtime is not self._runtime
@@ -261,7 +297,7 @@ class RemoteFunction(CalledWithOptions):
         task_class, values, _family = self._task
         if values:
             args = values + args
-        number = runtime.submit(task_class, args, kwargs, streaming=returns == STREAMING)
+        number = runtime.submit(task_class, args, kwargs, streaming=returns == STREAMING, head=head)
         if runtime.child_made is not None:
             runtime.child_made(number)
         if returns == 1:
@@ -361,6 +397,7 @@ class RemoteFunction(CalledWithOptions):
             options.writable,
             options.speculate,
             options.learns,
+            *((True,) if self._has_names else ()),
         ]
         packed = packed_spec(spec)
         declared = code.classes.get(packed)
@@ -387,6 +424,26 @@ class RemoteFunction(CalledWithOptions):
 
     def __repr__(self) -> str:
         return f"<remote function {self._name}>"
+
+
+class _Named(RemoteFunction):
+    """A function whose tasks have a name that few others have: see protocol/task_names.py.
+
+    It is made for one call, mostly. For all else it becomes what it would have been at once.
+    """
+
+    def __init__(self, unnamed: RemoteFunction, name: str, head: bytes) -> None:
+        self._unnamed, self._name, self._head = unnamed, name, head
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Submit one task, as any remote function does."""
+        return self._unnamed._submit(args, kwargs, self._head)
+
+    def __getattr__(self, attribute: str) -> Any:
+        if "_options" not in vars(self):
+            options = self._unnamed._options.merged({"name": self._name})
+            vars(self).update(vars(self._unnamed._variant(None, options)))
+        return object.__getattribute__(self, attribute)
 
 
 def _function_of(remote: RemoteFunction) -> Any:

@@ -132,7 +132,7 @@ def _matches(node: Parts, text: str) -> Any:
     for work in scheduler.queues.all_ranges():
         for number in _numbers_in(work, text)[: FOUND_MAX + 1]:
             task = object_id(work.task_class.client, number).hex()
-            yield [task, "task", work.task_class.name]
+            yield [task, "task", work.name_of(number - work.first)]
     for identity, entry in node.objects.entries.items():
         if not entry.is_actor and identity.hex().startswith(text):
             yield [identity.hex(), "object", ""]

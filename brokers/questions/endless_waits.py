@@ -91,7 +91,7 @@ class EndlessWaits:
             first = scheduler.queues.by_shape[shape][0]
             yield _Wait(
                 job_of(shape.env),
-                f"task {first.task_class.name}",
+                f"task {first.name_of(first.low)}",
                 tuple(sorted(shape.amounts.items())),
                 object_id(first.task_class.client, first.first + first.low),
                 shape.where,

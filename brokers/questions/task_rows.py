@@ -107,14 +107,14 @@ def _scheduled(node: Parts, said: Said) -> Iterator[Block | None]:
                 # A worker of another node says what it runs there.
                 reported = {"since_s": node.loop.now - worker.reported if worker.reported else None}
                 runs = {**place, **_since(reported), **_began(said.get(identity, {}), work)}
-                yield _of_range(work, low, low + 1, "RUNNING", runs)
+                yield from _of_range(work, low, low + 1, "RUNNING", runs)
                 low += 1
             if low < work.high:
-                yield _of_range(work, low, work.high, "SUBMITTED_TO_WORKER", waits)
+                yield from _of_range(work, low, work.high, "SUBMITTED_TO_WORKER", waits)
     here = {"node_id": node.process.hex()}
     for work in list(scheduler.queues.all_ranges()):
         waits = {**here, "since_ms": _waits_since(node, work)}
-        yield _of_range(work, work.low, work.high, "PENDING_NODE_ASSIGNMENT", waits)
+        yield from _of_range(work, work.low, work.high, "PENDING_NODE_ASSIGNMENT", waits)
 
 
 def _waits_since(node: Parts, work: Range) -> int | None:
@@ -147,20 +147,17 @@ def _ago(seconds: float) -> int:
     return int((time.time() - seconds) * 1000)
 
 
-def _of_range(work: Range, low: int, high: int, state: str, place: dict[str, Any]) -> Block:
+def _of_range(
+    work: Range, low: int, high: int, state: str, place: dict[str, Any]
+) -> Iterator[Block]:
     client = work.task_class.client
     needs = {name: units / RESOURCE_UNITS for name, units in as_asked(work.shape.amounts).items()}
     job = job_of(work.shape.env)
-    row = _row(
-        work.task_class.name,
-        state,
-        "NORMAL_TASK",
-        client,
-        job_id=job,
-        required_resources=needs,
-        **place,
-    )
-    return Block(row, client, work.first + low, high - low)
+    for name, items in work.by_name(range(low, high)):
+        row = _row(
+            name, state, "NORMAL_TASK", client, job_id=job, required_resources=needs, **place
+        )
+        yield Block(row, client, work.first + items[0], len(items))
 
 
 # -- what processes say ----------------------------------------------------------------------------

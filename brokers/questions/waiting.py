@@ -55,7 +55,7 @@ def scheduled(node: Parts, client: bytes, number: int) -> Row | None:
                     "task",
                     "PENDING_NODE_ASSIGNMENT",
                     f"queued at node {node.process.hex()}{others}: {why}",
-                    name=work.task_class.name,
+                    name=work.name_of(number - work.first),
                     queue_position=ahead + 1,
                     queue_len=total,
                     next=following,
@@ -86,7 +86,7 @@ def _at_worker(
         "task",
         "SUBMITTED_TO_WORKER" if ahead else "RUNNING",
         text,
-        name=work.task_class.name,
+        name=work.name_of(number - work.first),
         next=[[home, identity, object_id(work.task_class.client, number)]],
     )
 

@@ -203,16 +203,24 @@ class Books:
         idle = sum(len(self.idle.get(each, ())) for each in {(), env})
         return ahead - idle - self.forking.get((), 0)
 
-    def function_names(self, process: bytes, reports: Iterable[list[Any]]) -> list[str]:
-        """Return what a worker ran, for the events: a name a report, "" where it is not known."""
+    def function_names(self, process: bytes, reports: Iterable[list[Any]]) -> list[str | None]:
+        """Return what a worker ran, for the events: a name a report.
+
+        "" where it is not known; None where the worker makes the events itself.
+        """
         worker = self.workers.get(process)
         outstanding = () if worker is None else worker.outstanding
-        running = {
-            (work.task_class.client, work.first): work.task_class.name
-            + (" (made again)" if work.is_again else "")
-            for work in outstanding
-        }
-        return [running.get((report[0], report[1]), "") for report in reports]
+        running = {(work.task_class.client, work.first): work for work in outstanding}
+        names: list[str | None] = []
+        for client, first, low, *_rest in reports:
+            work = running.get((client, first))
+            if work is None:
+                names.append("")
+            elif work.is_again:
+                names.append(f"{work.name_of(low)} (made again)")
+            else:
+                names.append(None if work.task_class.has_names else work.task_class.name)
+        return names
 
     def statistics(self) -> dict[str, Any]:
         """Return counts for status and metrics."""

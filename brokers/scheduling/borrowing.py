@@ -237,13 +237,11 @@ class Borrowing:
 
     def refuse(self, work: Range, reason: str) -> None:
         """A range can run nowhere, and never will."""
-        task_class, items = work.task_class, list(range(work.low, work.high))
-        group = self.groups.gone_of(work.shape.where.group)
-        refused = Unschedulable(
-            task_class.client, work.first, items, task_class.name, reason, group
-        )
-        refused.is_again = work.is_again
-        self._books.commands.append(refused)
+        client, group = work.task_class.client, self.groups.gone_of(work.shape.where.group)
+        for name, items in work.by_name(range(work.low, work.high)):
+            refused = Unschedulable(client, work.first, list(items), name, reason, group)
+            refused.is_again = work.is_again
+            self._books.commands.append(refused)
 
     def refuse_claim(self, claim: Claim, reason: str) -> None:
         """The same of an actor."""

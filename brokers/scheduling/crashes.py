@@ -112,11 +112,11 @@ class Crashes:
         return bool(self._groups.gone_of(work.shape.where.group))
 
     def _fail(self, work: Range, items: list[int] | range, reason: str, lacks_memory: bool) -> None:
-        task_class = work.task_class
-        fail = Fail(task_class.client, work.first, list(items), task_class.name, reason)
-        fail.is_again = work.is_again
-        fail.lacks_memory = lacks_memory
-        self._commands.append(fail)
+        for name, its in work.by_name(items):
+            fail = Fail(work.task_class.client, work.first, list(its), name, reason)
+            fail.is_again = work.is_again
+            fail.lacks_memory = lacks_memory
+            self._commands.append(fail)
 
 
 def _not_begun(outstanding: list[Range], noted: NotedTasks) -> tuple[list[Range], Range | None]:

@@ -8,7 +8,7 @@ Never   decides anything.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -19,6 +19,7 @@ from zray.protocol.limits import (
     WORKER_BACKLOG_US,
     WORTH_A_WORKER_US,
 )
+from zray.protocol.task_names import calls_in, has_names, name_at
 from zray.records import define
 
 from ..capacity.placement import ANYWHERE, Where, read_where
@@ -101,6 +102,7 @@ class TaskClass:
     __slots__ = (
         "client",
         "estimate_us",
+        "has_names",
         "has_run",
         "key",
         "learns",
@@ -119,6 +121,8 @@ class TaskClass:
         self.key = (client, number)
         self.spec = spec
         self.name: str = spec[1]
+        self.has_names = has_names(spec)
+        """Each of its tasks has a name of its own, and their workers make their events."""
         self.max_calls: int = spec[8]
         self.runs_once: bool = spec[4] == 0
         """With max_retries=0 none of its tasks may begin twice."""
@@ -209,6 +213,18 @@ class Range:
     def is_again(self) -> bool:
         """Whether it runs for objects that were lost, and not for who had submitted it."""
         return self.mode > 1
+
+    def name_of(self, item: int) -> str:
+        """Return the name of a task of its batch."""
+        return self.by_name([item])[0][0]
+
+    def by_name(self, items: Sequence[int]) -> list[tuple[str, Sequence[int]]]:
+        """Return these tasks of its batch, in parts that have one name."""
+        name = self.task_class.name
+        if not self.task_class.has_names:
+            return [(name, items)]
+        calls = calls_in(self.payload)
+        return [(name_at(calls, item) or name, [item]) for item in items]
 
     def head(self, high: int) -> Range:
         """Return [low, high) as a range of its own."""

@@ -270,3 +270,45 @@ def test_what_a_ref_inside_of_arguments_is_of_stays_held_while_calls_have_it(
     assert said == [messages.HOLD, messages.RELEASE, messages.HOLD]
     values.look_through(idle=True)
     assert runtime.held() == set()
+
+
+def with_weights(weights: bytes, *others: Any) -> bytes:
+    return outcome.arguments(pickle.dumps((None, *others), 5), {0: (weights, PLACE)})
+
+
+def test_calls_that_take_the_same_object_are_read_without_a_look_at_it(
+    runtime: NodeThatGrants, values: Values, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = ids(2)
+    for step in range(4):
+        assert values.load_arguments(with_weights(old, step)) == (((old,), step), {})
+    with monkeypatch.context() as patch:
+        patch.setattr(values, "fetch", None)
+        for step in range(3):
+            values.look_through()
+            assert values.load_arguments(with_weights(old, "x" * step)) == (
+                ((old,), "x" * step),
+                {},
+            )
+    for step in range(4):
+        assert values.load_arguments(with_weights(new, step)) == (((new,), step), {})
+    with monkeypatch.context() as patch:
+        patch.setattr(values, "fetch", None)
+        assert values.load_arguments(with_weights(new, 4)) == (((new,), 4), {})
+    values.look_through(idle=True)
+    assert not runtime.held()
+    assert values.load_arguments(with_weights(new, 5)) == (((new,), 5), {})
+    assert runtime.asked[-1] == [new]
+
+
+def test_such_an_object_is_brought_back_when_it_has_left_memory(
+    runtime: NodeThatGrants, values: Values
+) -> None:
+    (weights,) = ids(1)
+    for step in range(4):
+        values.load_arguments(with_weights(weights, step))
+    assert runtime.session.references.unpin([weights]) == [weights]
+    awaited = []
+    runtime.await_keys = lambda keys, *_how: awaited.extend(keys)
+    values.load_arguments(with_weights(weights, 4))
+    assert awaited == [weights]

@@ -21,6 +21,7 @@ from tests.waiting import wait_until
 from zray.errors import ActorDiedError, ClusterError, WorkerCrashedError
 from zray.launch.observer import Observer
 from zray.testing import Cluster, TestNode
+from zray.util.state import why
 
 POLL_S = 0.01
 
@@ -88,7 +89,11 @@ def test_tasks_of_a_node_that_is_killed_run_again_elsewhere(three: Cluster, tmp_
 def test_a_task_that_may_not_run_twice_fails_with_its_node(three: Cluster, tmp_path: Path) -> None:
     task = marks_and_waits.options(resources={"far": 1}, max_retries=0)
     refs = [task.remote(str(tmp_path), item) for item in range(4)]
-    wait_until(lambda: begun(tmp_path) == set(range(4)), 20)
+    try:
+        wait_until(lambda: begun(tmp_path) == set(range(4)), 20)
+    except AssertionError as error:
+        error.add_note("\n".join(f"{item}: {why(ref)}" for item, ref in enumerate(refs)))
+        raise
     three.kill_node(three.nodes[1])
     (tmp_path / "go").touch()
     done, _ = zray.wait(refs, num_returns=4, timeout=30)

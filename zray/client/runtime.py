@@ -49,8 +49,8 @@ from zray.serialization.own_values import PLAIN
 from zray.session.actors import ActorCall, ActorRoute
 from zray.session.batches import TaskBatch, TaskClass
 from zray.session.references import Key
-from zray.signals.interruptions import REENTRANT
 from zray.session.shared_argument import ONLY, Slots
+from zray.signals.interruptions import REENTRANT
 from zray.signals.locks import whole
 
 STREAMING = -1
@@ -182,8 +182,9 @@ class Runtime(Gets):
         kwargs: dict[str, Any],
         *,
         streaming: bool = False,
+        head: bytes = b"",
     ) -> int:
-        """Submit one task; returns the number of its first return."""
+        """Submit one task; returns the number of its first return. `head`: see task_names.py."""
         number = 0
         packed: Arguments | None = None
         data: bytes | None = None
@@ -192,15 +193,13 @@ class Runtime(Gets):
         try:
             for value in (*args, *kwargs.values()) if kwargs else args:
                 if type(value) not in PLAIN:
-                    if type(value) is ObjectRef and not kwargs:
+                    if type(value) is ObjectRef and not kwargs and not head:
                         shared = self._shared.get(value.key)
                         if shared is not None:
                             data, inputs = with_shared(self, args, shared), shared.inputs
                             keep = value if len(shared.places) == 1 else args
                         elif len(args) == 1 and not streaming and self._is_to_come(value):
-                            with self.lock:
-                                self.session.now = time.monotonic()
-                                number = self.session.hold_follower(task_class, value.key, [value])
+                            number = self._follow(task_class, value)
                             self.submitted()
                             return number
                     break
@@ -208,6 +207,8 @@ class Runtime(Gets):
                 data = _dumps([args, kwargs] if kwargs else args, 5)
                 if len(data) > PART_BYTES_MIN:
                     packed = arguments_in(self.parcels, data, in_place=self.waits_for_each)
+                elif head:
+                    data = head + data
             if packed is None:
                 if data is not None:
                     lock = self.lock
@@ -225,13 +226,15 @@ class Runtime(Gets):
                     return number
                 packed = arguments_of(self.parcels, args, kwargs, in_place=self.waits_for_each)
             if packed.place is not None:
-                number = 0 if streaming else in_place.submit(self, task_class, packed.place)
+                number = 0 if streaming or head else in_place.submit(self, task_class, packed.place)
                 if number:
                     self.submitted()
                     return number
                 packed = with_object(self, packed.place)
             if packed.inside:
                 packed.blob = self._naming(packed.inside, packed.blob)
+            if head:
+                packed.blob = head + packed.blob
             with self.lock:
                 number = self._submit_packed(task_class, packed)
                 if streaming:
@@ -246,6 +249,12 @@ class Runtime(Gets):
     def _is_to_come(self, ref: ObjectRef[Any]) -> bool:
         """Whether a ref is of this session, and its outcome is not here yet."""
         return ref.client is self and ref.key not in self.results
+
+    def _follow(self, task_class: TaskClass, ref: ObjectRef[Any]) -> int:
+        """Hold a task back whose only argument is such a ref; returns its number."""
+        with self.lock:
+            self.session.now = time.monotonic()
+            return self.session.hold_follower(task_class, ref.key, [ref])
 
     def _submit_packed(self, task_class: TaskClass, packed: Arguments) -> int:
         """Submit a task, or hold it back until its arguments are here. Needs the session's lock."""

@@ -21,10 +21,12 @@ HOLDING = 0x04
 ARGUMENTS = 0x05
 ELSEWHERE = 0x06
 IN_PLACE = 0x07
+NAMED = 0x08
+"""Arguments alone: see task_names.py."""
 
 _ERROR, _STORED = bytes([ERROR]), bytes([STORED])
 _HOLDING, _ARGUMENTS = bytes([HOLDING]), bytes([ARGUMENTS])
-_IN_PLACE = bytes([IN_PLACE])
+_IN_PLACE, _NAMED = bytes([IN_PLACE]), bytes([NAMED])
 _WRITTEN_MAX = 2
 _SHORT, _SHORT_BYTES_MAX = bytes([ARGUMENTS, 0x92, 0xC4]), 255
 """How arguments() begins where its blob is short: msgpack's list of two, and bytes."""
@@ -118,6 +120,11 @@ def arguments(blob: bytes, filled: dict[Any, Any]) -> bytes:
     return _ARGUMENTS + packed
 
 
+def without_name(arguments: bytes) -> bytes:
+    """Return what follows the name of NAMED arguments: a byte for its length, and itself."""
+    return arguments[2 + arguments[1] :]
+
+
 def is_inside(position: int | str) -> bool:
     """Whether what is filled in there is no argument, but the value of a ref inside of one."""
     return type(position) is int and position < 0
@@ -137,10 +144,13 @@ def ended(blob: bytes, ending: bytes) -> bytes:
 
 
 def before_ending(packed: bytes, ending: bytes) -> bytes | None:
-    """Return the short pickle that ended() has made arguments of; None: they are others."""
-    end = len(packed) - len(ending)
-    if packed.endswith(ending) and packed[:3] == _SHORT and packed[3] == end - 4:
-        return packed[4:end] if packed[4] == PICKLE else None
+    """Return the blob that ended() has made these arguments of; None: they end otherwise."""
+    if packed.endswith(ending):
+        end, head = len(packed) - len(ending), packed[:3]
+        if head == _SHORT and packed[3] == end - 4:
+            return packed[4:end]
+        if head == _LONGER and packed[3] << 8 | packed[4] == end - 5:
+            return packed[5:end]
     return None
 
 
@@ -205,7 +215,10 @@ def inputs_of(packed: bytes, count: int = 1) -> list[tuple[bytes, ...]]:
     For each task the objects that lie in the memory of nodes, and those that refs are of.
     """
     each: list[tuple[bytes, ...]] = [()] * count
-    while packed[:1] in (_ARGUMENTS, _HOLDING):
+    while packed[:1] in (_ARGUMENTS, _HOLDING, _NAMED):
+        if packed[0] == NAMED:
+            packed = without_name(packed)
+            continue
         if packed[0] == HOLDING:
             contained, packed = held(packed)
             each = [(*one, *contained) for one in each]

@@ -78,6 +78,8 @@ def _named(arguments: bytes) -> Iterable[tuple[int | str, bytes]]:
         contained, inner = outcome.held(arguments)
         yield from (("", identity) for identity in contained)
         yield from _named(inner)
+    elif arguments[:1] == bytes((outcome.NAMED,)):
+        yield from _named(outcome.without_name(arguments))
     elif arguments[:1] == bytes((outcome.ARGUMENTS,)):
         inner, filled = outcome.arguments_parts(arguments)
         if inner:  # Else the one object is the arguments themselves.

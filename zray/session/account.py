@@ -58,10 +58,10 @@ def about(session: Session, identity: bytes) -> dict[str, Any]:
         return {**_held(session, held), "state": "HELD"}
     batch = session.tasks.batch_of(number)
     if batch is not None:
-        return _submitted(session, batch)
+        return _submitted(session, batch, number)
     for task_class in session.tasks.open.values():
         if 0 <= number - task_class.open_first < len(task_class.open_calls):
-            return {"state": "GATHERING", "name": task_class.spec[1]}
+            return {"state": "GATHERING", "name": session.tasks.name_of(number)}
     route = session.actors.by_number.get(number)
     if route is not None:
         return _called(session, route, route.pending[number])
@@ -77,8 +77,8 @@ def _held_of(session: Session, number: int) -> Held | None:
     return None
 
 
-def _submitted(session: Session, batch: TaskBatch) -> dict[str, Any]:
-    known = {"name": batch.task_class.spec[1]}
+def _submitted(session: Session, batch: TaskBatch, number: int) -> dict[str, Any]:
+    known = {"name": batch.name_of(number)}
     if batch.target is not None:
         return {**known, "state": "AT_WORKER", "worker": batch.target}
     if batch.first in session.tasks.leases.line:

@@ -23,7 +23,12 @@ from zray.protocol.ids import (
     node_of,
     return_number,
 )
-from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX, CALLS_BYTES_MAX, CALLS_MAX, PROTOCOL_VERSION
+from zray.protocol.limits import (
+    ACTOR_BACKLOG_BYTES_MAX,
+    CALLS_BYTES_MAX,
+    CALLS_MAX,
+    PROTOCOL_VERSION,
+)
 from zray.protocol.method_names import group_of
 from zray.protocol.packing import packb
 from zray.signals.steps import at_once, called, run_all

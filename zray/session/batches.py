@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from zray.protocol import outcome
+from zray.protocol import outcome, task_names
 from zray.protocol.ids import ObjectId, ProcessId
 from zray.protocol.limits import (
     BATCH_TASKS,
@@ -83,6 +83,10 @@ class TaskClass:
         self.keep: object = None
         self.result_bytes = 0
         """Of the last large result of a task that found its arguments in place (in_place.py)."""
+
+    def name_in(self, arguments: bytes) -> str:
+        """Return the name of the task that has these arguments."""
+        return (task_names.has_names(self.spec) and task_names.name_in(arguments)) or self.spec[1]
 
     def took(self, mean_us: float, count: int) -> None:
         """So many of its tasks have ended, each after so long."""
@@ -165,6 +169,12 @@ class TaskBatch:
         self.abandoned = False
         self.in_place: InPlaceCall | None = None
         """Where the memory of this process is lent to the leased worker that runs it."""
+
+    def name_of(self, number: int) -> str:
+        """Return the name of one of its tasks."""
+        spec = self.task_class.spec
+        calls = task_names.calls_in(self.payload) if task_names.has_names(spec) else ()
+        return task_names.name_at(calls, number - self.first) or str(spec[1])
 
     def missing(self) -> Iterator[tuple[int, int]]:
         """Yield the ranges [low, high) that have no outcome yet."""

@@ -119,7 +119,7 @@ class HeldTask:
     @property
     def whose(self) -> Whose:
         """For people who ask what waits."""
-        return self.number, 1, self.task_class.spec[1], b""
+        return self.number, 1, self.task_class.name_in(self.blob), b""
 
     @property
     def is_waiting(self) -> bool:

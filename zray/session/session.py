@@ -451,8 +451,7 @@ class Session:
         if route is not None:
             return name_of(route.pending[number].method)
         held = self.held_tasks.get(number)
-        task_class = self.tasks.class_of(number) if held is None else held.task_class
-        return "" if task_class is None else str(task_class.spec[1])
+        return self.tasks.name_of(number) if held is None else held.task_class.name_in(held.blob)
 
     def cancel_unsent(self, number: int, found: bytes) -> bool:
         """End a task or call that has not left this process; False: it has."""

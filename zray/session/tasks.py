@@ -487,13 +487,13 @@ class Tasks:
                 return batch
         return None
 
-    def class_of(self, number: int) -> TaskClass | None:
-        """Return the class of a task that was submitted and has no outcome yet."""
+    def name_of(self, number: int) -> str:
+        """Return the name of a task that was submitted and has no outcome yet, else ""."""
         for task_class in self.open.values():
             if 0 <= number - task_class.open_first < len(task_class.open_calls):
-                return task_class
+                return task_class.name_in(task_class.open_calls[number - task_class.open_first])
         batch = self.batch_of(number)
-        return None if batch is None else batch.task_class
+        return "" if batch is None else batch.name_of(number)
 
     def is_queued(self, number: int) -> bool:
         """Return whether this batch is the node's and none of it has an outcome yet."""

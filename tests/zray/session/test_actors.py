@@ -629,3 +629,14 @@ def test_a_call_that_leaves_alone_brings_the_holds_of_its_large_arguments(
             [identity, place] for identity in identities
         ]
         assert sent(client.outbox, messages.TRANSFER) == [[worker, identities]] * len(wanted)
+
+
+def test_more_calls_go_together_the_more_have_no_outcome(client: Client) -> None:
+    client.lives(NODE[:4] + b"near")
+    sizes = []
+    for _ in range(8):
+        client.route.streams_on()
+        sizes.append(client.route.together)
+        for _ in range(400):
+            client.call()
+    assert sizes == [64, 100, 200, 300, 400, 500, 512, 512]

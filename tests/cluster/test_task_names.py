@@ -1,0 +1,169 @@
+"""Tasks that have a name each: they share a class, and are known by their own names everywhere.
+
+What    Each function has had so many names before a test that the next ones travel with its tasks.
+Never   measures.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import zray
+from tests.cluster.programs import double, wait_for
+from tests.waiting import wait_until
+from zray import current, errors
+from zray.actors.instance import METHODS_KEPT_MAX
+from zray.cli.lineage import lineage_of
+from zray.state import ask
+from zray.util import state
+
+pytestmark = pytest.mark.usefixtures("node")
+TIMEOUT_S = 20
+KINDS = 40
+
+
+def with_names(function: Any) -> Any:
+    """Return a remote function whose next names travel with its tasks."""
+    remote = zray.remote(function)
+    for kind in range(KINDS):
+        remote.options(name=f"kind {kind}")
+    return remote
+
+
+@with_names
+def told(*args: Any, **kwargs: Any) -> Any:
+    return zray.get_runtime_context().get_task_name(), args, kwargs
+
+
+@with_names
+def fails(how: str) -> None:
+    if how == "crash":
+        os._exit(1)
+    raise KeyError(how)
+
+
+waits = with_names(wait_for.__wrapped__)
+
+
+def test_thousands_of_names_make_one_class() -> None:
+    classes = current.runtime().session.tasks.classes
+    before = len(classes)
+    found = zray.get([told.options(name=f"task {i}").remote(i) for i in range(3000)])
+    assert found == [(f"task {i}", (i,), {}) for i in range(3000)]
+    assert len(classes) <= before + 1
+
+
+ARGUMENTS = {
+    "text": lambda: ("x" * 10_000, "x" * 10_000),
+    "large": lambda: (bytes(1 << 20), bytes(1 << 20)),
+    "value": lambda: (zray.put(3), 3),
+    "weights": lambda: (zray.put(bytes(200_000)), bytes(200_000)),
+    "result": lambda: (double.remote(2), 4),
+}
+
+
+@pytest.mark.parametrize("kind", ARGUMENTS)
+@pytest.mark.parametrize("one_by_one", [False, True])
+def test_a_name_goes_with_any_arguments(kind: str, one_by_one: bool) -> None:
+    given, expected = ARGUMENTS[kind]()
+    refs = []
+    for i in range(20):
+        refs.append(told.options(name=f"täsk {i}").remote(given))
+        if one_by_one:
+            zray.get(refs[-1], timeout=TIMEOUT_S)
+    refs.append(told.options(name="by keyword").remote(np.int8(1), last=given))
+    *found, last = zray.get(refs, timeout=TIMEOUT_S)
+    assert found == [(f"täsk {i}", (expected,), {}) for i in range(20)]
+    assert last == ("by keyword", (1,), {"last": expected})
+
+
+@pytest.mark.parametrize("name", ["n" * 256, "two\nlines"])
+def test_a_name_that_cannot_travel_so_has_a_class(name: str) -> None:
+    assert zray.get(told.options(name=name).remote(), timeout=TIMEOUT_S)[0] == name
+
+
+@pytest.mark.parametrize("name", ["", 3])
+def test_a_wrong_name_is_refused_as_ever(name: Any) -> None:
+    with pytest.raises(errors.OptionError, match="name"):
+        told.options(name=name)
+
+
+def test_other_options_hold_and_the_name_is_kept_by_all_that_is_made_of_it() -> None:
+    named = told.options(name="own", num_returns=3)
+    assert zray.get(named.remote(1), timeout=TIMEOUT_S) == ["own", (1,), {}]
+    assert zray.get(named.options(num_returns=1).remote())[0] == "own"
+    assert zray.get(named.options(name="another").remote())[0] == "another"
+    assert zray.get(told.options(name="mapped").map([1]))[0][0] == "mapped"
+    copy = pickle.loads(zray.cloudpickle.dumps(told.options(name="sent")))
+    assert zray.get(copy.remote(), timeout=TIMEOUT_S)[0] == "sent"
+    assert zray.get(told.remote(), timeout=TIMEOUT_S)[0] == "told"
+
+
+def test_errors_have_the_name_of_their_task() -> None:
+    refs = [fails.options(name=f"task {i}").remote("raise") for i in range(10)]
+    for i, ref in enumerate(refs):
+        with pytest.raises(errors.TaskError) as raised:
+            zray.get(ref, timeout=TIMEOUT_S)
+        assert raised.value.function_name == f"task {i}"
+    refs = [fails.options(name=f"task {i}", max_retries=0).remote("crash") for i in range(4)]
+    for i, ref in enumerate(refs[1:], 1):  # The first may have gone to a leased worker.
+        with pytest.raises(errors.WorkerCrashedError, match=f"task task {i} did not finish"):
+            zray.get(ref, timeout=TIMEOUT_S)
+
+
+def test_what_waits_is_listed_explained_and_cancelled_by_name(tmp_path: Path) -> None:
+    go = str(tmp_path / "go")
+    refs = [waits.options(name=f"waits {i}").remote(go) for i in range(8)]
+    held = told.options(name="held").remote(refs[0])
+
+    def listed() -> set[str]:
+        return {row["name"] for row in state.list_tasks() if row["state"] != "FINISHED"}
+
+    try:
+        wait_until(lambda: listed() >= {"held", *(f"waits {i}" for i in range(8))})
+        assert "waits 7" in str(state.why(refs[7]))
+        for ref, name in ((held, "held"), (refs[6], "waits 6")):
+            zray.cancel(ref)
+            with pytest.raises(errors.TaskCancelledError, match=name):
+                zray.get(ref, timeout=TIMEOUT_S)
+    finally:
+        Path(go).touch()
+    assert zray.get(refs[:6], timeout=TIMEOUT_S) == [go] * 6
+
+
+def test_each_has_one_event_and_its_lineage() -> None:
+    value, inside = zray.put(1), zray.put(2)
+    refs = [told.options(name=f"event {i}").remote(value, [inside]) for i in range(50)]
+    zray.get(refs, timeout=TIMEOUT_S)
+    own = {ref.hex() for ref in refs}
+    spans = [each for each in zray.timeline() if each.get("args", {}).get("task") in own]
+    assert sorted(each["name"] for each in spans) == sorted(f"event {i}" for i in range(50))
+    found = lineage_of(ask, refs[-1].hex())
+    step = found.steps[found.root]
+    assert step.name == "event 49"
+    assert {other.hex() for _how, other in step.links} == {value.hex(), inside.hex()}
+
+
+@zray.remote
+class Named:
+    async def name(self) -> Any:
+        return zray.get_runtime_context().get_task_name()
+
+    def methods_kept(self) -> int:
+        import gc
+
+        return sum(type(each).__name__ == "Method" for each in gc.get_objects())
+
+
+def test_an_actor_does_not_keep_all_names_that_its_calls_have_had() -> None:
+    actor = Named.options(max_concurrency=2).remote()
+    names = [f"call {i}" for i in range(3 * METHODS_KEPT_MAX)]
+    refs = [actor.name.options(name=name).remote() for name in names]
+    assert zray.get(refs, timeout=TIMEOUT_S) == names
+    assert zray.get(actor.methods_kept.remote(), timeout=TIMEOUT_S) <= METHODS_KEPT_MAX + 2
