@@ -49,7 +49,7 @@ def _episode_seeds(seed: int, purpose: tuple[int, int], count: int) -> list[int]
 @functools.cache
 def environment() -> Any:
     """Return this worker's environment, made once: making it costs as much as 30 steps."""
-    return gymnasium.make("CartPole-v1")
+    return gymnasium.make("CartPole-v1", disable_env_checker=True)
 
 
 def play(weights: Array, seed: int) -> Trajectory:
@@ -61,7 +61,7 @@ def play(weights: Array, seed: int) -> Trajectory:
     """
     env = environment()
     network = layers(weights)
-    draws = np.random.default_rng((seed, 1)).random(env.spec.max_episode_steps)
+    draws = np.random.default_rng((seed, 1)).random(env.spec.max_episode_steps).tolist()
     observations: list[Array] = []
     actions: list[float] = []
     rewards: list[float] = []
