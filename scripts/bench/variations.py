@@ -263,6 +263,9 @@ def _with_refs(weights: Any) -> Iterator[Variation]:
     both = (weights, others)
     yield Variation("ref to a small value", 2.5, _all(lambda i: second.remote(small, i)))
     yield Variation("ref to 40 kB", 2.5, _all(lambda i: second.remote(middle, i)))
+    passed_on: Any = zray.put(np.ones(SMALL_WEIGHTS))
+    zray.get(second.remote([passed_on], 0))
+    yield Variation("the same, once in a list", 3.5, _all(lambda i: second.remote(passed_on, i)))
     yield Variation(
         "rollout with shared weights (a ref to 800 kB)",
         2.5,
@@ -331,6 +334,9 @@ def _variations() -> Iterator[Variation]:
         yield Variation(
             f"options({name}={value})", 2.0, _all(lambda i, o=option: same.options(**o).remote(i))
         )
+    yield Variation(
+        "a name for each task", 3.0, _all(lambda i: same.options(name=f"task {i}").remote(i))
+    )
     yield Variation("actor call", 1.5, _all(actor.call.remote))
     yield Variation(
         "actor call with options", 2.0, _all(lambda i: actor.call.options(num_returns=1).remote(i))

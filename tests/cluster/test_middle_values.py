@@ -13,7 +13,7 @@ from tests.cluster.observing import wait_for_empty_store
 from tests.waiting import wait_until
 from zray import current
 from zray.protocol import outcome
-from zray.protocol.limits import ALONG_BYTES_MAX
+from zray.protocol.limits import ALONG_BYTES_MAX, COPIED_BYTES_MAX
 
 pytestmark = [
     pytest.mark.node(object_store_memory=256 << 20),
@@ -91,6 +91,37 @@ def test_what_others_know_of_stays_as_it_is():
     weights = zray.put({"layer": np.ones(NUMBERS)})
     zray.get(look_into.remote([weights]))
     assert not any(rollouts(changed.remote, weights) for _ in range(3))
+
+
+@zray.remote
+def train(inside):
+    """Return how many bytes of arguments its rollouts have had."""
+    zray.get(inside[0])
+    return bytes_submitted(inside[0])
+
+
+def bytes_submitted(weights):
+    tasks = current.runtime().session.tasks
+    sizes, submit = [], tasks.submit
+    tasks.submit = lambda of, data, *rest: sizes.append(len(data)) or submit(of, data, *rest)
+    try:
+        for _ in range(4):
+            rollouts(changed.remote, weights)
+    finally:
+        del tasks.submit
+    assert len(sizes) == 4 * MANY
+    return sum(sizes)
+
+
+def test_what_others_know_of_is_not_copied_for_each_task_either():
+    weights = zray.put({"layer": np.ones(NUMBERS)})
+    assert zray.get(train.remote([weights]), timeout=30) < 2 * COPIED_BYTES_MAX
+    assert bytes_submitted(weights) < 2 * COPIED_BYTES_MAX
+    for step in range(20):  # These go to a leased worker.
+        assert zray.get(changed.remote(weights, step)) == NUMBERS * (1.0 + step)
+    refs = [changed.remote(weights, 0) for _ in range(MANY)]
+    weights = None
+    assert zray.get(refs) == [NUMBERS] * MANY
 
 
 def test_refs_in_a_value_that_has_moved_are_kept():

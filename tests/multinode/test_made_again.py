@@ -114,6 +114,31 @@ def test_inputs_that_were_dropped_are_there_when_a_task_runs_again(cluster: Clus
         wait_until(lambda: made_again(first) == 5, what="three, and two inputs, to be counted")
 
 
+@zray.remote(num_cpus=0.1)
+def spread_out(weights: Any, value: int) -> np.ndarray[Any, Any]:
+    return np.full(100_000, weights[0] + value, dtype=np.uint8)
+
+
+def test_tasks_with_names_are_made_again_of_weights_that_their_node_alone_had(
+    cluster: Cluster,
+) -> None:
+    """The weights are too small for a store, and most tasks do no more than name them."""
+    first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
+    with zray.init(cluster.address):
+        weights = zray.put(np.full(60_000, 100, dtype=np.uint8))
+        assert zray.get(summed.remote([weights]), timeout=20)[0] == 100
+        there = on(spread_out, victim)
+        with full(first):
+            refs = [there.options(name=f"task {i}").remote(weights, i) for i in range(40)]
+            zray.wait(refs, num_returns=len(refs), timeout=20, fetch_local=False)
+        del weights
+        zray.get(filled.remote(0, 1), timeout=20)  # The node hears that they were dropped.
+        cluster.kill_node(victim)
+        assert zray.get(refs[-1], timeout=20)[-1] == 139
+        names = {each["name"] for each in zray.timeline() if each["ph"] == "X"}
+        assert "task 39 (made again)" in names
+
+
 @zray.remote(num_cpus=0.1, num_returns=2)
 def pair(value: int) -> Any:
     return np.full(MB, value, dtype=np.uint8), np.full(MB, value + 1, dtype=np.uint8)

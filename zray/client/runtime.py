@@ -105,6 +105,7 @@ class Runtime(Gets):
         # arguments. What lay in that node's memory is gone.
         if role == "driver" or not self.welcome["in_cluster"]:
             self.session.references.store_private = self.objects.store
+            self.session.references.trusts_node = True
         in_place.connect(self)
         self._left = self.session.references.unheard.left
         self.unsent += (self.abandoned_batches, self.abandoned_streams, self._left)

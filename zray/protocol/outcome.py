@@ -37,6 +37,8 @@ _PART, _UINT32 = struct.Struct(">BIBI"), 0xCE
 """Two numbers as msgpack writes them, always in as many bytes."""
 ELSEWHERE_OUTCOME = bytes([ELSEWHERE])
 """The value exists, ask the node where."""
+AT_NODE = bytes([ELSEWHERE, 0])
+"""The same among arguments, of a value that is in no store: the node has it, and says it."""
 
 DATA_HEAD = bytes([BLOB, 1, 4])
 """How a blob begins whose codec is data: nothing in it is a pickle (zray/serialization/data.py)."""

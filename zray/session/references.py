@@ -14,7 +14,15 @@ from itertools import repeat
 from operator import itemgetter
 
 from zray.protocol import frames, messages, outcome
-from zray.protocol.ids import ObjectId, ProcessId, number_of, object_id, owner_of, task_number_of
+from zray.protocol.ids import (
+    ObjectId,
+    ProcessId,
+    node_of,
+    number_of,
+    object_id,
+    owner_of,
+    task_number_of,
+)
 from zray.protocol.limits import ALONG_BYTES_MAX, ALONG_FIRST_REFS_MAX
 from zray.protocol.purposes import Purpose
 from zray.signals.steps import at_once, called, run_all
@@ -86,6 +94,8 @@ class References:
         with noting it here as registered."""
         self.store_private: Callable[[int], None] = lambda _number: None
         """Set by the store client: move a value that lies here into an extent, if one is idle."""
+        self.trusts_node = False
+        """Set by the shell: whether tasks may depend on what this node alone has."""
         self._made_twice = 0
         """The last task of which the node may have had a result that is not the one here."""
 
@@ -357,6 +367,14 @@ class References:
         ):
             self.store_private(key)
         return self.results[key]
+
+    def is_at_node(self, key: Key) -> bool:
+        """Whether this node has the value that lies here, and tells it whoever takes a hold."""
+        if not self.trusts_node or key not in self.units or self.results[key][0] not in _VALUES:
+            return False
+        if isinstance(key, bytes):
+            return node_of(key) == self.node
+        return key not in self.publish and task_number_of(key) > self._made_twice
 
     def arrived(self, number: int, found: bytes) -> None:
         """An outcome for one of this process's numbers is here: keep it, or let it go.

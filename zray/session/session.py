@@ -223,7 +223,10 @@ class Session:
         """Return what stands for an object's value in a call of this actor, or in a task."""
         if len(found) >= COPIED_VALUE_BYTES_MIN:
             times = 1 if actor else max(1, self.tasks.rounds.expected)
-            if self.taken.copied(key, len(found), actor, times):
+            if not actor and self.references.is_at_node(key):
+                if self.taken.copied_for_good(key, len(found), times):
+                    found = outcome.AT_NODE  # It can't move any more: workers ask for it once.
+            elif self.taken.copied(key, len(found), actor, times):
                 found = self.references.stored(key)
         if found[0] == outcome.STORED or found[0] == outcome.ELSEWHERE:
             # What is on another node or on disk is fetched by who needs it, where that runs.

@@ -30,7 +30,7 @@ _KNOWN_MAX = 256
 def inputs_in(filled: Filled) -> Sequence[ObjectId]:
     """Return the ids of large arguments, where one at least is not in this node's memory."""
     for _identity, found in filled.values():
-        if found[0] == outcome.ELSEWHERE:
+        if found == outcome.ELSEWHERE_OUTCOME:
             break
     else:
         return ()
@@ -56,9 +56,11 @@ class SharedArguments:
         by_position = [(place, key) for place, key in places if isinstance(place, int)]
         self.places = by_position if len(by_position) == len(places) else []
         """Each with its key; none where one is given by name."""
-        self._found = [(key, filled[its[0]][1]) for key, its in slots.items()]
+        given = [(key, filled[its[0]][1]) for key, its in slots.items()]
+        self._found = [each for each in given if each[1] != outcome.AT_NODE]
+        """Those that may move."""
         self._filled = filled
-        are_pickles = all(found[0] == outcome.PICKLE for _key, found in self._found)
+        are_pickles = all(found[0] == outcome.PICKLE for _key, found in given)
         self._ending = None if are_pickles else outcome.ending(filled)
 
     def with_others(self, blob: bytes, results: Mapping[Key, bytes]) -> bytes | None:
@@ -85,6 +87,7 @@ class Taken:
         self._met: dict[Key, tuple[Key, ...]] = {}
         self._copied: dict[Key, tuple[set[bytes], int]] = {}
         """Who has had a value of middle size, and the bytes that went to one of them again."""
+        self._enough: set[Key] = set()
 
     def came_again(self, slots: Slots, filled: Filled) -> bool:
         """Note what a call takes; returns whether SharedArguments are worth making of it."""
@@ -98,6 +101,14 @@ class Taken:
             self.shared.clear()
         self._met[keys[0]] = keys
         return False
+
+    def copied_for_good(self, key: Key, nbytes: int, times: int) -> bool:
+        """Do as copied() does for a task; once that has said so, this does for all that follow."""
+        if key not in self._enough and self.copied(key, nbytes, b"", times):
+            if len(self._enough) >= _KNOWN_MAX:
+                self._enough.clear()
+            self._enough.add(key)
+        return key in self._enough
 
     def copied(self, key: Key, nbytes: int, actor: bytes, times: int = 1) -> bool:
         """A value goes into a message; returns whether it had better lie in shared memory.
