@@ -101,6 +101,18 @@ def test_a_task_whose_worker_stands_still_ends_elsewhere(
     wait_for_empty_store()
 
 
+def test_what_the_slower_run_makes_when_nobody_expects_it_any_more_makes_room(
+    own_node: Context, tmp_path: Path
+) -> None:
+    zray.get([large.remote("") for _ in range(KNOWN)], timeout=20)
+    marker = tmp_path / "stopped"
+    assert zray.get(large.remote(str(marker)), timeout=20)[0] == 7
+    wait_until(lambda: not ask("objects"), what="the result of the second run to be given up")
+    goes_on(marker)
+    wait_until_idle()
+    wait_for_empty_store()
+
+
 def test_an_item_of_a_map_runs_twice_like_any_task(own_node: Context, tmp_path: Path) -> None:
     zray.get(small.map([""] * KNOWN))
     marker = tmp_path / "stopped"

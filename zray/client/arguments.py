@@ -20,7 +20,7 @@ from zray.refs import ObjectRef
 from zray.serialization import arrays, blob
 from zray.serialization.calls import encode_call, small_call
 from zray.serialization.own_values import PLAIN, pickled_call
-from zray.session.shared_argument import ONLY, SharedArguments
+from zray.session.shared_argument import ONLY, SharedArguments, Slots
 
 if TYPE_CHECKING:
     from zray.client.gets import Gets
@@ -34,9 +34,7 @@ class Arguments:
 
     __slots__ = ("blob", "inside", "keep", "place", "slots")
 
-    def __init__(
-        self, data: bytes, slots: dict[Key, list[int | str]] | None, keep: list[Any] | None
-    ) -> None:
+    def __init__(self, data: bytes, slots: Slots | None, keep: list[Any] | None) -> None:
         self.blob = data
         self.slots = slots
         self.keep = keep
@@ -79,7 +77,7 @@ def arguments_of(
             if len(own) > PART_BYTES_MIN:
                 return arguments_in(parcels, own, in_place=in_place)
             return Arguments(own, None, None)
-    slots: dict[Key, list[int | str]] | None = None
+    slots: Slots | None = None
     keep: list[Any] | None = None
     is_plain = True
     left: list[Any] = []
@@ -97,10 +95,7 @@ def arguments_of(
             slots, keep, left = {}, [], list(args)
             kwargs = kwargs and {**kwargs}
         key = value.key
-        if key in slots:
-            slots[key].append(place)
-        else:
-            slots[key] = [place]
+        slots[key] = (*slots[key], place) if key in slots else (place,)
         keep.append(value)
         if isinstance(place, str):
             kwargs[place] = None
@@ -147,7 +142,7 @@ def arguments_in(parcels: Parcels, data: bytes, *, in_place: bool = False) -> Ar
 def _packed(
     parcels: Parcels,
     encoded: blob.Encoded,
-    slots: dict[Key, list[int | str]] | None,
+    slots: Slots | None,
     keep: list[Any] | None,
     in_place: bool = False,
 ) -> Arguments:
@@ -176,7 +171,7 @@ def _packed(
 def in_shared_memory(
     runtime: Gets,
     encoded: blob.Encoded,
-    slots: dict[Key, list[int | str]] | None,
+    slots: Slots | None,
     keep: list[Any] | None,
 ) -> Arguments:
     """Write what is beyond the inline limit into shared memory, as one object."""
@@ -186,7 +181,7 @@ def in_shared_memory(
 def with_object(
     runtime: Gets,
     place: tuple[int, int, int],
-    slots: dict[Key, list[int | str]] | None = None,
+    slots: Slots | None = None,
     keep: list[Any] | None = None,
 ) -> Arguments:
     """Make arguments an object that were written to such a place."""

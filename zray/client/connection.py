@@ -49,6 +49,7 @@ _WAIT_SLICE_MS = 500
 _LOOK_S = 0.001
 _BUSY_S = 0.0005
 """Who has sent something less than this ago will want its lease in a moment."""
+_UNPIN_READS_MAX = 64
 _REFUSALS_SHOWN = 3
 
 LifelineRule = Callable[[list[Any]], None]
@@ -505,6 +506,8 @@ class Client(Sender):
 
     def _unpin(self, message: list[Any]) -> None:
         self.objects.kept_views.clear()
+        # The slower of two runs may have made it when we expected nothing, and so read nothing.
+        self.read_pending(_UNPIN_READS_MAX)
         with self.lock:
             self.session.references.collect()
             forgotten = self.session.references.unpin(message[3])

@@ -304,12 +304,10 @@ class Runtime(Gets):
         self.flush()
         return RefSequence(self, batches, MAP_CHUNK_TASKS, count)
 
-    def _encode_chunk(
-        self, chunk: list[Any]
-    ) -> tuple[blob.Encoded, list[Any], dict[Key, list[int | str]]]:
+    def _encode_chunk(self, chunk: list[Any]) -> tuple[blob.Encoded, list[Any], Slots]:
         """Return the items as one value, the refs among them, and which item each of these is."""
         keep: list[Any] = []
-        slots: dict[Key, list[int | str]] = {}
+        slots: dict[Key, list[int]] = {}
         if any(issubclass(kind, ObjectRef) for kind in set(map(type, chunk))):
             for position, value in enumerate(chunk):
                 if isinstance(value, ObjectRef):
@@ -317,7 +315,7 @@ class Runtime(Gets):
                     slots.setdefault(value.key, []).append(position)
                     keep.append(value)
             chunk = [None if isinstance(value, ObjectRef) else value for value in chunk]
-        return blob.encode(chunk), keep, slots
+        return blob.encode(chunk), keep, {**slots}
 
     def _submit_chunk(
         self,
@@ -325,7 +323,7 @@ class Runtime(Gets):
         count: int,
         encoded: blob.Encoded,
         keep: list[Any],
-        slots: dict[Key, list[int | str]],
+        slots: Slots,
         batches: list[TaskBatch],
     ) -> None:
         if encoded.refs:

@@ -16,7 +16,7 @@ from zray.protocol.outcome import PICKLE
 from .actors import ActorCalls, ActorRoute
 from .batches import TaskClass
 from .references import Key, References
-from .shared_argument import inputs_in
+from .shared_argument import Slots, inputs_in
 from .tasks import Tasks
 
 Complete = Callable[[bytes], None]
@@ -36,7 +36,7 @@ class Held(Protocol):
     """What waits for outcomes that it takes as arguments."""
 
     blob: bytes
-    slots: dict[Key, list[int | str]]
+    slots: Slots
     filled: dict[Any, Any]
     since: float
 
@@ -65,7 +65,7 @@ class HeldCall:
     def __init__(
         self,
         blob: bytes,
-        slots: dict[Key, list[int | str]],
+        slots: Slots,
         filled: dict[Any, Any],
         complete: Complete,
         fail: Complete | None,
@@ -103,7 +103,7 @@ class HeldTask:
         task_class: TaskClass,
         number: int,
         blob: bytes,
-        slots: dict[Key, list[int | str]],
+        slots: Slots,
         keep: object,
         level: int,
     ) -> None:
@@ -166,7 +166,7 @@ class HeldActorCall:
         number: int,
         method: str | bytes,
         blob: bytes,
-        slots: dict[Key, list[int | str]],
+        slots: Slots,
     ) -> None:
         self.actors = actors
         self.route = route

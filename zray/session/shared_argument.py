@@ -15,10 +15,10 @@ from zray.protocol.limits import COPIED_BYTES_MAX, COPIED_VALUE_BYTES_MIN, INLIN
 
 from .references import Key
 
-Slots = dict[Key, list[int | str]]
+Slots = dict[Key, Sequence[int | str]]
 """The positions and names of the arguments that take the value of an object."""
-ONLY: list[int | str] = [0]
-"""Those of a call's only argument, for all such calls: nobody changes it."""
+ONLY: Sequence[int | str] = (0,)
+"""Those of a call's only argument. The collector does not look at a dict that has no lists."""
 Filled = dict[int | str, tuple[ObjectId, bytes]]
 """The id and the outcome of an object, by position or name."""
 
