@@ -1,7 +1,7 @@
 """The list: what is changed where, and which test fails then.
 
 What    Faults in what the GCS commits: its log, the tables behind it, the batches, its voters; and
-        those of recovery.py, homes.py and voters.py.
+        those of recovery.py, homes.py, voters.py and short_ways.py.
 Never   has a fault whose place is gone: tests/house/test_mutants.py looks for each.
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 from tests.mutants.fault import Fault
 from tests.mutants.homes import HOMES
 from tests.mutants.recovery import RECOVERY
+from tests.mutants.short_ways import SHORT_WAYS
 from tests.mutants.voters import VOTERS
 
 _LOG = "tests/brokers/gcs/test_log.py::"
@@ -253,4 +254,5 @@ FAULTS = (
     *RECOVERY,
     *HOMES,
     *VOTERS,
+    *SHORT_WAYS,
 )

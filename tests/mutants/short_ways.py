@@ -1,0 +1,86 @@
+"""Faults in the short ways of streams: calls that follow, kept weights, tasks with names.
+
+Never   has a fault whose place is gone: tests/house/test_mutants.py looks for each.
+"""
+
+from __future__ import annotations
+
+from tests.mutants.fault import Fault
+
+_FOLLOWING = "tests/actors/test_following_calls.py"
+_VALUES = "tests/actors/test_values.py"
+_NAMES = "tests/cluster/test_task_names.py::"
+
+SHORT_WAYS = (
+    Fault(
+        "in a stream a call is not noted as begun",
+        "actors/actor_runner.py",
+        "                begun[place] = number\n",
+        "",
+        _FOLLOWING,
+    ),
+    Fault(
+        "in a stream a call that comes again runs again",
+        "actors/actor_runner.py",
+        "                or call.number <= last[client]\n",
+        "",
+        _FOLLOWING,
+    ),
+    Fault(
+        "in a stream a call that was cancelled runs",
+        "actors/actor_runner.py",
+        "if not calls.cancelled or not calls.was_cancelled(call):",
+        "if True:",
+        _FOLLOWING,
+    ),
+    Fault(
+        "in a stream weights are read where they lay before memory was short",
+        "actors/values.py",
+        "if runtime.results.get(key) is known:",
+        "if True:",
+        _VALUES,
+    ),
+    Fault(
+        "in a stream weights are let go while calls take them",
+        "actors/values.py",
+        "                self.kept[identity] = True\n                args[position]",
+        "                args[position]",
+        _VALUES,
+    ),
+    Fault(
+        "in a stream small weights that the node has are copied for each task",
+        "zray/session/session.py",
+        "if not actor and self.references.is_at_node(key):",
+        "if False:",
+        "tests/cluster/test_middle_values.py::"
+        "test_what_others_know_of_is_not_copied_for_each_task_either",
+    ),
+    Fault(
+        "in a stream tasks run under the name of the first of them",
+        "actors/task_runner.py",
+        "step_max = 1 if work.task_class.has_names else _STEP_MAX",
+        "step_max = _STEP_MAX",
+        _NAMES + "test_thousands_of_names_make_one_class",
+    ),
+    Fault(
+        "in a stream a task with a name has two events",
+        "brokers/scheduling/books.py",
+        "None if work.task_class.has_names else work.task_class.name",
+        "work.task_class.name",
+        _NAMES + "test_each_has_one_event_and_its_lineage",
+    ),
+    Fault(
+        "in a stream the node knows tasks by their function alone",
+        "brokers/scheduling/work.py",
+        "        if not self.task_class.has_names:\n",
+        "        if True:\n",
+        _NAMES + "test_what_waits_is_listed_explained_and_cancelled_by_name",
+    ),
+    Fault(
+        "in a stream what a task with a name takes is not kept for its next run",
+        "zray/protocol/outcome.py",
+        "in (_ARGUMENTS, _HOLDING, _NAMED):",
+        "in (_ARGUMENTS, _HOLDING):",
+        "tests/zray/protocol/test_task_names.py",
+    ),
+)
