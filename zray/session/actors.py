@@ -163,6 +163,8 @@ class ActorRoute:
 
     def streams_on(self) -> None:
         """As many calls as go together are about to leave: of a long stream more do next time."""
+        if self.process is None or is_guest(self.process):
+            return  # A program that serves objects reads a message whole, in a turn of its loop.
         share = len(self.pending) // _TOGETHER_SHARE
         self.together = max(self.together_min, min(share, _TOGETHER_MAX))
 

@@ -640,3 +640,11 @@ def test_more_calls_go_together_the_more_have_no_outcome(client: Client) -> None
         for _ in range(400):
             client.call()
     assert sizes == [64, 100, 200, 300, 400, 500, 512, 512]
+
+
+def test_a_program_that_serves_objects_gets_no_more_calls_together(client: Client) -> None:
+    client.lives(guest_id(NODE, b"near"))
+    for _ in range(4000):
+        client.call()
+    client.route.streams_on()
+    assert client.route.together == 64
