@@ -92,15 +92,6 @@ class Origins:
         """Note that a call or an actor takes refs, by their keys."""
         self._add((number, what, refs if len(refs) <= _REFS_MAX else refs[:_REFS_MAX]))
 
-    def called_with(
-        self, number: int, actor: bytes, method: str | bytes, refs: Sequence[Key]
-    ) -> None:
-        """Note that a call of an actor takes a few refs, unless such calls are too many."""
-        if len(self._notes) < ORIGINS_CALLS_MAX:
-            self._add((number, (actor, method), refs))
-        else:
-            self._dropped += 1
-
     def leased(self, batch: TaskBatch) -> None:
         """Note the tasks of a batch that takes refs and goes past the node."""
         payload, class_number = batch.payload, batch.task_class.number

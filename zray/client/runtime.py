@@ -475,12 +475,14 @@ class Runtime(Gets):
             if shared is not None and (ready := with_shared(self, args, shared)) is not None:
                 both = keep, value if len(shared.places) == 1 else args
                 number = self._send_call(route, method, returns, ready, None, both, retries)
-                self.origins.called_with(number, route.actor, method, shared.keys)
+                if not self.origins.is_crowded():
+                    self.origins.called(number, (route.actor, method), shared.keys)
                 return number
             if len(args) == 1 and value.client is self:  # What follows, for two thirds.
                 slots, both = {value.key: ONLY}, (keep, value)
                 number = self._send_call(route, method, returns, ONE_NONE, slots, both, retries)
-                self.origins.called_with(number, route.actor, method, (value.key,))
+                if not self.origins.is_crowded():
+                    self.origins.called(number, (route.actor, method), (value.key,))
                 return number
         packed = arguments_of(self.parcels, args, kwargs)
         if self.before_passing is not None and packed.keep:
