@@ -128,9 +128,8 @@ class Bulk:
             server_key: a public key (Z85) of it, where the cluster has keys.
             is_source: False: no chunk is taken from it, asked for or not.
         """
-        self._order(lambda: self._loop.connect(peer, endpoint, server_key))
-        if not is_source:
-            self._order(lambda: self._loop.no_sources.add(peer))
+        # One order: between two of them a chunk could come, and would be taken.
+        self._order(lambda: self._loop.connect(peer, endpoint, server_key, is_source=is_source))
 
     def sweep(self) -> None:
         """Cut who has no right to be connected, or sends without end. Some times a second."""
@@ -326,8 +325,10 @@ class _Loop:
 
     # -- orders of the node ----------------------------------------------------------------------
 
-    def connect(self, peer: Peer, endpoint: str, server_key: bytes) -> None:
+    def connect(self, peer: Peer, endpoint: str, server_key: bytes, *, is_source: bool) -> None:
         """Open the way to a node, unless its keys count no more: then it is about to be lost."""
+        if not is_source:
+            self.no_sources.add(peer)
         try:
             self.link.connect(peer, endpoint, server_key)
         except SecurityError as error:

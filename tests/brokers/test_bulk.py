@@ -373,6 +373,7 @@ def test_no_chunk_is_taken_from_who_is_no_source(ends, is_source):
         socket.setsockopt(zmq.LINGER, 0)
         announce(socket, b"gateway", b"1")
         puller.bulk.connect(b"gateway", "tcp://127.0.0.1:1", is_source=is_source)
+        wait_until(lambda: not puller.bulk._queues.orders)  # Before that it is a stranger.
         socket.connect(puller.bulk.endpoint)
         socket.send_multipart([pack(Chunk(1, 0)), bytes(MIB)])
         counts = puller.bulk.statistics
@@ -630,3 +631,11 @@ def test_chunks_cover_an_object_without_gap():
         spans = [chunk_span(nbytes, chunk) for chunk in range(chunk_count(nbytes))]
         assert [start for start, _ in spans] == list(range(0, nbytes, MIB))
         assert sum(length for _, length in spans) == nbytes
+
+
+def test_who_is_no_source_is_none_from_the_order_on_that_lets_it_in(ends, monkeypatch):
+    (puller,) = ends(1)
+    loop, seen = puller.bulk._loop, []
+    monkeypatch.setattr(loop.link, "connect", lambda *_: seen.append(set(loop.no_sources)))
+    puller.bulk.connect(b"gateway", "tcp://127.0.0.1:1", is_source=False)
+    assert wait_until(lambda: seen) == [{b"gateway"}]
