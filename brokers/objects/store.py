@@ -30,7 +30,7 @@ from .sharing import Entry, FreeExtent
 from .spill import SpillStore
 from .spill_thread import SpillThread
 
-_SPARES_MAX = 15
+_SPARES_MAX = 63
 _SPARES_BYTES = 4 << 20
 """Asking for an extent takes 150 us and writing 1 MB into one 50: most writes should not ask. But
 each extent costs each process that maps it 400 us at first touch, so few should go round."""
