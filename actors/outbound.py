@@ -32,7 +32,7 @@ _Started = tuple[()]
 """An ACTOR_STARTED lies in the outbox."""
 _LINGER_S, _LINGER_MAX_S = RESULT_LINGER_US / 1e6, RESULT_LINGER_MAX_US / 1e6
 _first_of = itemgetter(0)
-_APART_BYTES_MIN = 16 * 1024
+_APART_BYTES_MIN = 4 * 1024
 _APART_MAX = 512
 """A message may have twice as many frames."""
 _STREAM_MIN, _NEAR_STREAM_MIN = 8, 24

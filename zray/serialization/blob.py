@@ -24,6 +24,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from zray.errors import NotInitializedError, OutOfMemoryError, SerializationError, ZrayError
+from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.signals.steps import succeeds
 
 from . import arrays, collector, numbered, small_arrays
@@ -37,6 +38,8 @@ _DIRECT_BYTES_MIN = 64 * 1024
 """bytes from this size on skip the pickle; below, the pickle is a blob without a second copy."""
 _COPYTO_BYTES_MIN = 64 * 1024
 """From this size on numpy copies, because it lets go of the GIL; below, a slice is faster."""
+_ALIKE_BYTES_MAX = INLINE_BYTES_MAX - 1024
+"""With what describes it such an array rides in a message still."""
 _TWO_THREADS_BYTES_MIN = 16 << 20
 """From this size on a second thread copies half: 1.4 times as fast on two cores; below 16 MiB the
 data is in the processor's cache and the thread's start eats the gain."""
@@ -90,8 +93,8 @@ class Encoded(NamedTuple):
 
     @staticmethod
     def small_array(value: Any) -> bytes | None:
-        """Return a small array as bytes at once; None: encode() has to look at it."""
-        if type(value) is not arrays.array_type or value.nbytes >= INBAND_BUFFER_BYTES_MAX:
+        """Return an array for a message as bytes at once; None: encode() has to look at it."""
+        if type(value) is not arrays.array_type or value.nbytes > _ALIKE_BYTES_MAX:
             return None
         return small_arrays.write(value, _SMALL, _write_first)
 

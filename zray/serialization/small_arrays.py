@@ -13,14 +13,14 @@ from typing import Any, NamedTuple
 
 from zray.protocol.pickles import START
 
-from . import arrays
-
 Around = dict[Any, tuple[bytes, bytes]]
 """What stands before and behind the memory of arrays, by what these have in common."""
 
 _ALIKE_MAX = 1000
 _NUMBERS = "biufc"
 """Kinds of dtypes that lend their memory, and of which there is nothing to know but the name."""
+_ALIGNED_BYTES = 16
+"""As malloc() has it."""
 _BYTEARRAY = b"\x96"
 """What pickle writes before the length of memory that may be written to."""
 
@@ -65,16 +65,21 @@ class Alike(NamedTuple):
     tail: bytes = b""
     dtype: Any = None
     shape: tuple[int, ...] = ()
+    make: Any = None
+    """numpy.ndarray."""
 
     @classmethod
     def to(cls, data: bytes, start: int, array: Any) -> Alike:
         """Return it of an array that was read, whose memory begins there."""
         end = start + array.nbytes
-        return cls(len(data), data[:start], data[end:], array.dtype, array.shape)
+        return cls(len(data), data[:start], data[end:], array.dtype, array.shape, type(array))
 
     def read(self, data: bytes) -> Any:
         """Return an array with memory of its own; None: it is not like the others."""
-        nbytes, head, tail, dtype, shape = self
+        nbytes, head, tail, dtype, shape, make = self
         if len(data) != nbytes or not data.startswith(head) or not data.endswith(tail):
             return None
-        return arrays.array(dtype, shape, bytearray(data[len(head) : nbytes - len(tail)]))
+        start = len(head)
+        if start % _ALIGNED_BYTES:
+            return make(shape, dtype, bytearray(data[start : nbytes - len(tail)]))
+        return make(shape, dtype, bytearray(data), start)  # One copy less.

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 from zray.errors import SerializationError
+from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.serialization import blob, small_arrays
 from zray.serialization.calls import (
     CallReader,
@@ -161,7 +162,7 @@ def test_small_arrays_are_written_and_read_like_the_one_before_that_had_their_sh
     locked = plain.copy()
     locked.flags.writeable = False
     named = plain.astype(np.dtype("f8", metadata={"unit": "m"}))
-    left = [locked, named, plain[::-1], np.zeros((0, 3)), np.full(3, 1, "M8[s]"), np.zeros(5000)]
+    left = [locked, named, plain[::-1], np.zeros((0, 3)), np.full(3, 1, "M8[s]"), np.zeros(9000)]
     alike = small_arrays.Alike()
     for array in (plain, plain + 1, plain.astype(">f8"), plain.reshape(50, 3), *left, plain + 2):
         call, value = small_call(array), blob.Encoded.small_array(array)
@@ -179,3 +180,17 @@ def test_small_arrays_are_written_and_read_like_the_one_before_that_had_their_sh
             back += 1  # It has memory of its own.
         assert again is None or same(array, again)
     assert alike_calls(b"", [(1,), {}]) is None
+
+
+@pytest.mark.parametrize("dimensions", [1, 32])
+def test_a_result_is_written_like_the_one_before_as_long_as_it_rides_in_a_message(dimensions):
+    written = 0
+    for nbytes in range(INLINE_BYTES_MAX - 2048, INLINE_BYTES_MAX + 512, 64):
+        for value in (1, 2):
+            array = np.full((1,) * (dimensions - 1) + (nbytes,), value, "u1")
+            made = blob.Encoded.small_array(array)
+            if made is not None:
+                written += 1
+                assert made == blob.to_bytes(blob.encode(array))
+                assert len(made) <= INLINE_BYTES_MAX
+    assert written
