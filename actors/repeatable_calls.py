@@ -13,7 +13,7 @@ from typing import Any
 from zray import errors
 from zray.client.execution import Execution
 from zray.client.runtime import STREAMING
-from zray.session.actors import ActorRoute
+from zray.session.routes import ActorRoute
 
 from . import context
 from .marks import POSITION_BYTES, Maker, Mark, Marks, named_by, with_mark

@@ -21,8 +21,8 @@ from zray.protocol.ids import number_of, object_id, return_number, task_number_o
 from zray.protocol.packing import packb, unpackb
 from zray.refs import ObjectRef, restore
 from zray.serialization.exceptions import decode_exception
-from zray.session.actors import ActorCall
 from zray.session.batches import MODE_CALLS, TaskClass
+from zray.session.routes import ActorCall
 
 _TASK, _CALL = 0, 1
 Row = list[Any]

@@ -40,7 +40,7 @@ from zray.serialization.functions import twin_of
 from zray.serialization.numbered import HANDLE
 from zray.serialization.own_values import writers_of_refs
 from zray.serialization.reducers import reducers_of_refs
-from zray.session.actors import ActorRoute
+from zray.session.routes import ActorRoute
 
 if TYPE_CHECKING:
     from zray.dag import ClassMethodNode, ClassNode

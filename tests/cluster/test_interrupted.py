@@ -93,6 +93,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "get-many": lambda _echo: zray.get([same.remote(number) for number in range(150)]),
     "wait": lambda _echo: zray.wait([same.remote(1), same.remote(2)], num_returns=2)[0],
     "call": lambda echo: [echo.same.remote(number) for number in range(3)],
+    "call-many": lambda echo: zray.get([echo.same.remote(number) for number in range(150)]),
     "call-and-get": lambda echo: zray.get(echo.same.remote(1)),
     "put": lambda _echo: [same.remote(zray.put(1))],
     "put-large": lambda echo: [echo.same.remote(zray.put(LARGE))],

@@ -11,7 +11,75 @@ _FOLLOWING = "tests/actors/test_following_calls.py"
 _VALUES = "tests/actors/test_values.py"
 _NAMES = "tests/cluster/test_task_names.py::"
 
+_RINGS = "tests/zray/net/test_rings.py"
+_PARCELS = "tests/zray/client/test_parcels.py"
+_CALLS = "tests/zray/session/test_actors.py"
+
 SHORT_WAYS = (
+    Fault(
+        "in bulk a ring is written where it was not read yet",
+        "zray/net/rings.py",
+        "if begin + nbytes - self._words[_TAKEN] > RING_BYTES:",
+        "if False:",
+        _RINGS,
+    ),
+    Fault(
+        "in bulk a ring's room is given back before its frames are in good hands",
+        "zray/net/rings.py",
+        "        self._read = begin + ends[-1] - ends[0]\n",
+        "        self._read = begin + ends[-1] - ends[0]\n        self.settle()\n",
+        _RINGS,
+    ),
+    Fault(
+        "in bulk a ring is used that nobody has accepted",
+        "zray/net/rings.py",
+        "if self._file.closed or not self._words[_ACCEPTED]:",
+        "if self._file.closed:",
+        _RINGS,
+    ),
+    Fault(
+        "in bulk a long message that is cut off is sent by nobody",
+        "zray/net/edges.py",
+        "            queued = (partial(outflow.pieces.extend, pieces), partial(then, 0))\n",
+        "            then(0)\n            queued = (partial(outflow.pieces.extend, pieces),)\n",
+        _RINGS,
+    ),
+    Fault(
+        "in bulk a parcel is written to that another node may have copied",
+        "zray/client/parcels.py",
+        ' and not runtime.welcome["in_cluster"]:',
+        ":",
+        _PARCELS,
+    ),
+    Fault(
+        "in bulk nobody seals the last parcel",
+        "zray/client/parcels.py",
+        "runtime.background.arm()",
+        "pass",
+        _PARCELS,
+    ),
+    Fault(
+        "in bulk the first of two returns ends its call",
+        "zray/session/actors.py",
+        "max(map(_returns_of, calls)) > 1 or ",
+        "",
+        _CALLS,
+    ),
+    Fault(
+        "in bulk calls that have their replies are sent again",
+        "zray/session/actors.py",
+        "if route is None or route.resent:",
+        "if route is None:",
+        _CALLS,
+    ),
+    Fault(
+        "in bulk values are read when all have come",
+        "zray/client/gets.py",
+        "if early is not None and len(keys) > _EARLY:",
+        "if False:",
+        "tests/cluster/test_gets.py::"
+        "test_the_first_of_many_values_are_read_while_the_last_is_being_made",
+    ),
     Fault(
         "in a stream a call is not noted as begun",
         "actors/actor_runner.py",

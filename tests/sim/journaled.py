@@ -30,7 +30,7 @@ from zray.client.execution import Execution, Place
 from zray.client.runtime import Runtime
 from zray.protocol import outcome
 from zray.serialization import blob
-from zray.session.actors import ActorCall, ActorRoute
+from zray.session.routes import ActorCall, ActorRoute
 from zray.store import journal, past
 
 if TYPE_CHECKING:

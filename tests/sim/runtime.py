@@ -24,9 +24,9 @@ from tests.sim.values import error_outcome, pack, unpack
 from zray.brokers.gcs.records import code_hash
 from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id, return_number
-from zray.session.actors import ActorCall, ActorRoute
 from zray.session.batches import TaskBatch, TaskClass
 from zray.session.references import Key
+from zray.session.routes import ActorCall, ActorRoute
 from zray.session.streams import Stream
 
 MAP_CHUNK = 8

@@ -15,7 +15,7 @@ from zray import errors
 from zray.client.data_calls import check_size
 from zray.client.runtime import Runtime
 from zray.protocol import messages
-from zray.session.actors import ActorRoute
+from zray.session.routes import ActorRoute
 
 _KV_READS = frozenset(("get", "exists", "keys"))
 

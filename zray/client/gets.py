@@ -17,6 +17,7 @@ from collections.abc import Callable, Container, Generator, Iterable, Iterator, 
 from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from zray import errors
@@ -30,6 +31,7 @@ from zray.session.references import Key
 from zray.session.session import Watch
 from zray.session.unheard import Alarm
 from zray.signals.locks import whole
+from zray.signals.steps import run_all
 
 if TYPE_CHECKING:
     from zray.session.batches import TaskBatch
@@ -39,6 +41,10 @@ _REFUSALS_S = 10.0
 _WAITING_MANY = 64
 _LOOK_MAX = 16
 """So many messages are read for who awaits one: its loop has other work, too."""
+_FEW, _EARLY = 8, 64
+"""From so many values on C code looks at them together; so many are read while others are made."""
+_INLINE = frozenset((outcome.PICKLE, outcome.BLOB))
+_kind_of = itemgetter(0)
 _loads = pickle.loads
 _sessions = itertools.count()
 """Those that this process, or the one it was forked from, has had."""
@@ -186,30 +192,49 @@ class Gets(Client):
         self, refs: Sequence[Ref], timeout_s: float | None, *, writable: bool = False
     ) -> list[Any]:
         """Wait for all and return their values in order, or raise the first error at once."""
-        results = self.results
+        results, values = self.results, list[Any]()
         keys = [ref.key for ref in refs]
         for key in keys:
             found = results.get(key)
             if found is None or found[0] == _ELSEWHERE:
-                if self._await_all(keys, timeout_s):
+                is_early = timeout_s is None and not writable and self.on_blocked is None
+                if self._await_all(keys, timeout_s, values if is_early else None):
                     self.waited_for_all(len(keys))
                     break
                 return self._get_spilled(keys, timeout_s, writable=writable)
+        left = keys[len(values) :] if values else keys
+        inline = None if writable or len(left) < _FEW else self._inline_values(left)
+        if inline is not None:
+            return values + inline
         value = self.objects.value
         try:
-            return [
+            return values + [
                 _loads(found)
                 if (found := results[key])[0] == _PICKLE and not writable
                 else value(key, found, writable=writable)
                 if found[0] != _ERROR
                 else self._raise_first(keys)
-                for key in keys
+                for key in left
             ]
         except errors.ZrayError:
             raise
         except Exception:
-            for key in keys:
+            for key in left:
                 value(key, results[key], writable=writable)  # As in get_one().
+            raise
+
+    def _inline_values(self, keys: list[Key]) -> list[Any] | None:
+        """Return values that have come in messages; None: one has not, or is an error."""
+        outcomes = list(map(self.results.get, keys, itertools.repeat(outcome.ELSEWHERE_OUTCOME)))
+        kinds = set(map(_kind_of, outcomes))
+        if not kinds <= _INLINE:
+            return None
+        try:
+            return list(map(blob.decode if outcome.BLOB in kinds else _loads, outcomes))
+        except errors.ZrayError:
+            raise
+        except Exception:
+            run_all(map(blob.decode, outcomes))  # As in get_one().
             raise
 
     def split_ready(self, refs: list[R], num_returns: int) -> tuple[list[R], list[R]] | None:
@@ -235,23 +260,49 @@ class Gets(Client):
             del refs[position]
         return ready, refs
 
-    def _await_all(self, keys: list[Key], timeout_s: float | None) -> bool:
+    def _await_all(self, keys: list[Key], timeout_s: float | None, early: list[Any] | None) -> bool:
         """Wait until all have an outcome, or raise the first error.
 
         Returns False, at once, where some are elsewhere: they are read one by one.
+
+        Args:
+            keys: of all.
+            timeout_s: None: for ever.
+            early: gets the values of the first ones meanwhile; None: these wait as well.
         """
         results = self.results
         with self._alarm(partial(frozenset, keys)) as alarm:
             # What failed before the alarm was set is among what is here now.
-            kinds = {found[0] for key in keys if (found := results.get(key))}
+            kinds = set(map(_kind_of, filter(None, map(results.get, keys))))
             if _ERROR in kinds:
                 self._raise_first(keys)
             if _ELSEWHERE in kinds:
                 return False
-            self.await_keys(keys, timeout_s, alarm=alarm)
+            if early is not None and len(keys) > _EARLY:
+                self._read_early(keys, early, alarm)
+            self.await_keys(keys[len(early) :] if early else keys, timeout_s, alarm=alarm)
             if alarm.rang():
+                if early:
+                    early.clear()  # The error's frames would keep them.
                 self._raise_first(keys)
         return True
+
+    def _read_early(self, keys: list[Key], values: list[Any], alarm: Alarm) -> None:
+        """Add the first values while the others are being made: afterwards the workers are idle.
+
+        It ends where something else moves only while this thread reads messages, and at values in
+        shared memory, which could not make room for later ones.
+        """
+        self.locate(keys, Purpose.GET)
+        while len(values) + _EARLY < len(keys) and not any(self.session.served):
+            part = keys[len(values) : len(values) + _EARLY]
+            inline = self._inline_values(part) if part[-1] in self.results else None
+            if inline is None:
+                self.await_keys(part, None, alarm=alarm)
+                inline = None if alarm.rang() else self._inline_values(part)
+            if inline is None:
+                return
+            values += inline
 
     def await_next(self, ref: R, others: list[R]) -> R:
         """Wait for a ref and return it; or return another one that has failed meanwhile."""
@@ -385,11 +436,14 @@ class Gets(Client):
             timeout_s=timeout_s or 0.0,
         )
 
-    def locate(self, keys: Iterable[Key], purpose: int) -> None:
+    def locate(self, keys: Sequence[Key], purpose: int) -> None:
         """Ask the node where the values of these lie, of those that it alone can know."""
         results, references = self.results, self.session.references
-        if not (references.units or references.registered):
-            return
+        units, registered = references.units, references.registered
+        if (not units or units.keys().isdisjoint(keys)) and (
+            not registered or registered.isdisjoint(keys)
+        ):
+            return  # It knows only of what it counts for us.
         adopted = references.adopted
         absent = [
             key

@@ -4,7 +4,7 @@ What    An array of 40 kB in a message is copied a dozen times, by four processe
         few since the last flush, Parcels writes what a call takes into shared memory, behind that
         of the call before it, and the message names the place. Readers copy their part out.
 Never   writes to an object that may have left: another node would have copied it without what is
-        written later. So the next flush seals it.
+        written later. So in a cluster the next flush seals it, else the first that finds no news.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class Parcels:
             return False
         before = self._since_flush
         if not before:
-            self.runtime.session.unsealed.append(self._seal)
+            self.runtime.session.unsealed[self._seal] = None
         self._since_flush = before + nbytes
         is_bulk = before > INLINE_BYTES_MAX or self.open is not None or self._usual > _USUAL_BYTES
         return is_bulk and nbytes <= min(_PART_BYTES_MAX, self._first_bytes // 4)
@@ -123,7 +123,7 @@ class Parcels:
         runtime.objects.adopt(number, offset, extent_bytes, len(view))
         session.references.share(number)
         # To ask for its memory was a flush, so the next one has to be told of it.
-        session.unsealed.append(self._seal)
+        session.unsealed[self._seal] = None
         parcel = Parcel(number, holder, session.results[number], view)
         at_once(
             partial(session.references.views.__setitem__, number, 1),
@@ -138,7 +138,13 @@ class Parcels:
 
     def _seal(self) -> None:
         """What has gathered is about to be sent. The caller holds the session's lock."""
-        if self._since_flush:  # Each parcel of the same flush says so once more.
+        runtime, has_news = self.runtime, self._since_flush > 0
+        if has_news:
             self._usual = (self._usual + self._since_flush) // 2
             self._since_flush = 0
-        self._close()
+        if has_news and self.open is not None and not runtime.welcome["in_cluster"]:
+            # Half of each would stay empty, and memory that is touched for the first time is dear.
+            runtime.background.arm()
+        else:
+            self._close()
+            runtime.session.unsealed.pop(self._seal, None)

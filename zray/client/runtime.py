@@ -37,7 +37,7 @@ from zray.options.feasibility import infeasible
 from zray.protocol import messages, outcome
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import number_of, object_id, owner_of, task_number_of
-from zray.protocol.limits import INLINE_BYTES_MAX, MAP_CHUNK_TASKS
+from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX, INLINE_BYTES_MAX, MAP_CHUNK_TASKS
 from zray.protocol.pickles import ONE_NONE
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
 from zray.serialization import blob
@@ -46,9 +46,9 @@ from zray.serialization.functions import export
 from zray.serialization.list_items import item_of
 from zray.serialization.made_anew import Families
 from zray.serialization.own_values import PLAIN
-from zray.session.actors import ActorCall, ActorRoute
 from zray.session.batches import TaskBatch, TaskClass
 from zray.session.references import Key
+from zray.session.routes import ActorCall, ActorRoute
 from zray.session.shared_argument import ONLY, Slots
 from zray.signals.interruptions import REENTRANT
 from zray.signals.locks import whole
@@ -552,7 +552,8 @@ class Runtime(Gets):
         try:
             lock.acquire()
             try:
-                route.check_room()
+                if route.pending_calls_max >= 0 or route.pending_bytes > ACTOR_BACKLOG_BYTES_MAX:
+                    route.check_room()
                 try:
                     taken = session.tasks.take_numbers()
                     if returns == STREAMING:
@@ -573,7 +574,8 @@ class Runtime(Gets):
                 number = taken
             finally:
                 lock.release()
-            if leaves:
+            # Most calls of a stream join others, for which it is known when they leave.
+            if leaves and not (2 < len(route.outgoing) < route.together and self.background.armed):
                 self.call_submitted(route)
             return number
         except BaseException:

@@ -19,7 +19,7 @@ from zray.net.calls import Calls
 from zray.net.edges import Edges
 from zray.net.wake import Wake
 from zray.protocol import envelopes, frames, messages
-from zray.session.actors import ActorRoute
+from zray.session.routes import ActorRoute
 from zray.session.session import Session
 from zray.signals.locks import OwnLock, StateLock
 from zray.signals.steps import called, run_all

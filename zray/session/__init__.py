@@ -7,7 +7,7 @@ What    Pure machines that share one Outbox and one table of outcomes:
         in_place.py (and work in their caller's memory), rounds.py (and share a round of tasks),
         ready_tasks.py (those whose arguments have come),
         lingering.py (those that wait a moment for the refs inside of theirs),
-        actors.py (calls in order, incarnations),
+        actors.py (calls in order, incarnations), routes.py (what is known of one actor),
         shared_argument.py (what thousands of calls take in the same place),
         streams.py (generators), session.py (the door: one rule per message),
         unheard.py (errors that somebody waits for, or nobody),

@@ -15,10 +15,10 @@ from zray.protocol import outcome
 from zray.protocol.ids import object_id, task_number_of
 from zray.protocol.method_names import name_of
 
-from .actors import ActorCall, ActorRoute
 from .batches import TaskBatch
 from .held import Held
 from .references import Key
+from .routes import ActorCall, ActorRoute
 from .session import Session
 
 AWAITED_MAX = 16

@@ -10,9 +10,11 @@ Never   decides whether an actor restarts: the node does.
 """
 
 from collections import deque
+from collections.abc import Sequence
+from itertools import chain
+from operator import attrgetter
 from typing import Any
 
-from zray.errors import PendingCallsLimitError
 from zray.protocol import messages, outcome
 from zray.protocol.ids import (
     NODE_PREFIX_BYTES,
@@ -24,7 +26,6 @@ from zray.protocol.ids import (
     return_number,
 )
 from zray.protocol.limits import (
-    ACTOR_BACKLOG_BYTES_MAX,
     CALLS_BYTES_MAX,
     CALLS_MAX,
     PROTOCOL_VERSION,
@@ -35,138 +36,17 @@ from zray.signals.steps import at_once, called, run_all
 
 from .outbox import Outbox
 from .references import Key, References
+from .routes import ALIVE, CALLS_TOGETHER, CALLS_TOGETHER_FAR, DEAD, ActorCall, ActorRoute
 
-CALLS_TOGETHER, CALLS_TOGETHER_FAR = 64, 256
-"""In a stream of calls, one message for so many. To another node each wakes six threads."""
-_TOGETHER_MAX, _TOGETHER_SHARE = 512, 4
-"""The same where four times as many have no outcome: the actor is not idle for want of these."""
 _ALL = slice(None)
+_FEW = 16
+"""More replies are worth a look at all of them together."""
+_returns_of, _arguments_of = attrgetter("returns"), attrgetter("arguments")
 _WITH_OBJECTS = bytes([outcome.ARGUMENTS])
 NOTHING_LOST = -1
 """In place of the last call that had begun: the next life knows what came of each."""
-PENDING, ALIVE, RESTARTING, DEAD = "PENDING", "ALIVE", "RESTARTING", "DEAD"
 _ROW_FIELDS = 5
 """Of a call as it leaves. A late one has another: the lowest number that may still come."""
-
-
-class ActorCall:
-    """One call that has no outcome yet."""
-
-    __slots__ = (
-        *("arguments", "arrived", "is_late", "keep", "method", "number", "retries_left", "returns"),
-    )
-
-    def __init__(
-        self,
-        number: int,
-        method: str | bytes,
-        returns: int,
-        arguments: bytes | None,
-        keep: object,
-        retries_left: int,
-    ) -> None:
-        self.number = number
-        self.method = method
-        self.returns = returns
-        self.arguments = arguments
-        self.keep = keep
-        self.retries_left = retries_left
-        self.arrived = 0
-        """Of several returns, those that are here: they come in order."""
-        self.is_late = False
-        """Later calls of other lines left before it."""
-
-
-class ActorRoute:
-    """What this process knows of one actor, and its calls under way."""
-
-    __slots__ = (
-        "actor",
-        "cause",
-        "class_name",
-        "data_only",
-        "has_order",
-        "incarnation",
-        "is_journaled",
-        "keep",
-        "outgoing",
-        "over",
-        "overtaker",
-        "pending",
-        "pending_bytes",
-        "pending_calls_max",
-        "process",
-        "resent",
-        "restarts",
-        "state",
-        "together",
-        "together_min",
-        "transferred",
-        "unready",
-        "watched",
-    )
-
-    def __init__(self, actor: ActorId, pending_calls_max: int) -> None:
-        self.actor = actor
-        self.class_name = ""
-        """Of its handles here, for people who ask what waits."""
-        self.state = PENDING
-        self.process: ProcessId | None = None
-        self.incarnation = -1
-        self.over = -1
-        """Its last life that has certainly ended. News of that one may come later still."""
-        self.cause = b""
-        self.keep: object = None
-        """What the constructor's arguments refer to, until no start needs them any more."""
-        self.restarts = -1
-        """How often it may restart, where this process has made it; -1: always."""
-        self.pending_calls_max = pending_calls_max
-        self.data_only = False
-        """It takes calls whose arguments are data (zray/client/data_calls.py)."""
-        self.is_journaled = False
-        """It knows calls that come again (actors/known_calls.py)."""
-        self.has_order = True
-        """Its calls run in the order sent, at least within a group: it is neither async nor
-        threaded."""
-        self.pending: dict[int, ActorCall] = {}
-        self.pending_bytes = 0
-        """Of their arguments."""
-        self.outgoing: list[list[Any]] = []
-        self.unready: dict[str | int, deque[ActorCall]] = {}
-        """Lines of calls, each behind one that waits for its arguments."""
-        self.overtaker = 0
-        """The highest call that has left while lower ones waited."""
-        self.together = self.together_min = CALLS_TOGETHER
-        """So many leave at once, although more may follow."""
-        self.transferred: list[bytes] = []
-        """The large arguments of the last call that had some, and left alone."""
-        self.watched = False
-        self.resent = False
-        """Calls of a dead incarnation wait to be sent again: a late reply may still end them."""
-
-    def check_room(self) -> None:
-        """Raise PendingCallsLimitError where one more call would be too much."""
-        count, limit = len(self.pending), self.pending_calls_max
-        if 0 <= limit <= count:
-            raise PendingCallsLimitError(
-                f"{count} calls wait for this actor and max_pending_calls is"
-                f" {limit}: get() some results first, or raise the limit",
-                limit=limit,
-            )
-        if self.pending_bytes > ACTOR_BACKLOG_BYTES_MAX:
-            raise PendingCallsLimitError(
-                f"{self.pending_bytes} bytes of arguments wait for this actor and"
-                f" {ACTOR_BACKLOG_BYTES_MAX} are the most: get() some results first, or put()"
-                " what several calls take and pass the ref",
-                limit=count,
-            )
-
-    def streams_on(self) -> None:
-        """As many calls as go together are about to leave: of a long stream more do next time."""
-        if self.process is None or is_guest(self.process):
-            return  # A program that serves objects reads a message whole, in a turn of its loop.
-        share = len(self.pending) // _TOGETHER_SHARE
-        self.together = max(self.together_min, min(share, _TOGETHER_MAX))
 
 
 class ActorCalls:
@@ -213,7 +93,7 @@ class ActorCalls:
         elif route.process is None:
             self._ready(route, call)
         else:  # As mostly: the same for less.
-            route.outgoing.append([route.actor, number, call.method, call.returns, arguments])
+            route.outgoing.append((route.actor, number, call.method, call.returns, arguments))
             self.dirty[route.actor] = route
 
     def _line_up(self, route: ActorRoute, call: ActorCall) -> None:
@@ -374,7 +254,7 @@ class ActorCalls:
         worker: ProcessId,
         incarnation: int,
         routes: list[ActorRoute],
-        calls: list[list[Any]],
+        calls: list[Sequence[Any]],
     ) -> None:
         """Send the calls of these routes in messages of a bounded size, and forget them there."""
         sent = [route.outgoing.clear for route in routes]
@@ -389,7 +269,7 @@ class ActorCalls:
             self.outbox.message(worker, messages.CALL, calls, incarnation, then=sent)
             return
         # Where this is cut off some leave again: their worker knows them by their numbers.
-        message: list[list[Any]] = []
+        message: list[Sequence[Any]] = []
         nbytes = 0
         for call in calls:
             message.append(call)
@@ -423,6 +303,8 @@ class ActorCalls:
         """REPLIES: outcomes by object number."""
         references, by_number, results = self.references, self.by_number, self.references.results
         plain = not (special or references.dropped or references.publish or references.doubtful)
+        if plain and len(numbers) > _FEW and self._replied_together(numbers, outcomes):
+            return
         for number, found in zip(numbers, outcomes, strict=True):
             task = number & TASK_NUMBER_MAX
             route = by_number.get(task)
@@ -450,6 +332,24 @@ class ActorCalls:
                 self._not_again(route, task)
         if plain and any(references.waiting):
             references.news.extend(numbers)
+
+    def _replied_together(self, numbers: list[int], outcomes: list[bytes]) -> bool:
+        """Do as replied() does, where all are plain results of one actor; False: they are not."""
+        route = self.by_number.get(numbers[0])
+        if route is None or route.resent:
+            return False
+        pending = route.pending
+        try:
+            calls = list(map(pending.__getitem__, numbers))
+        except KeyError:
+            return False
+        if max(map(_returns_of, calls)) > 1 or not len(set(numbers)) == len(calls) == len(outcomes):
+            return False
+        self.references.results.update(zip(numbers, outcomes, strict=True))
+        self.references.heard(numbers)
+        route.pending_bytes -= sum(map(len, filter(None, map(_arguments_of, calls))))
+        run_all(chain(map(pending.pop, numbers), map(self.by_number.pop, numbers)))
+        return True
 
     def _not_again(self, route: ActorRoute, number: int) -> None:
         """The reply to a call that was to be sent again has come after all."""
@@ -573,7 +473,7 @@ class ActorCalls:
     @staticmethod
     def _send_again(route: ActorRoute, calls: list[ActorCall]) -> None:
         """Calls that had left go before all others; who has them already knows their numbers."""
-        again = [
+        again: list[Sequence[Any]] = [
             [route.actor, call.number, call.method, call.returns, call.arguments]
             + ([_oldest(route)] if call.is_late else [])
             for call in calls

@@ -13,9 +13,10 @@ from typing import Any, Protocol
 from zray.protocol.ids import TASK_NUMBER_MAX, return_number
 from zray.protocol.outcome import PICKLE
 
-from .actors import ActorCalls, ActorRoute
+from .actors import ActorCalls
 from .batches import TaskClass
 from .references import Key, References
+from .routes import ActorRoute
 from .shared_argument import Slots, inputs_in
 from .tasks import Tasks
 

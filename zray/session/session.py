@@ -29,12 +29,13 @@ from zray.protocol.pickles import ONE_NONE, with_one
 from zray.protocol.purposes import Purpose
 from zray.signals.steps import at_once
 
-from .actors import DEAD, ActorCall, ActorCalls, ActorRoute
+from .actors import ActorCalls
 from .batches import TaskBatch, TaskClass
 from .held import Complete, Held, HeldActorCall, HeldCall, HeldTask, Whose, level_of
 from .lingering import Lingering
 from .outbox import Outbox
 from .references import Key, References
+from .routes import DEAD, ActorCall, ActorRoute
 from .shared_argument import ONLY, SharedArguments, Slots, Taken, inputs_in
 from .streams import Streams
 from .tasks import Tasks
@@ -99,10 +100,12 @@ class Session:
             *(self.tasks.leases.line, self.lost),
         )
         """Where anything lies, something moves only if somebody reads the inbox soon."""
+        self.unsealed: dict[Callable[[], None], None] = {}
+        """Called by each flush() until they take themselves out: what has gathered is to leave."""
         self.gathered: tuple[Sized, ...] = (
             *(self.references.garbage, self.references.voided, self.references.released),
             *(self.references.news, self.tasks.open, self.tasks.ready, self.actors.dirty),
-            *(self.outbox.calls, self.outbox.messages, self.outbox.connections),
+            *(self.outbox.calls, self.outbox.messages, self.outbox.connections, self.unsealed),
         )
         """What flush() turns into messages, and those that wait to be sent."""
         self.followed: tuple[Sized, ...] = (
@@ -110,8 +113,6 @@ class Session:
             *(self.outbox.calls, self.outbox.messages, self.outbox.connections),
         )
         """The same of what messages may have brought about."""
-        self.unsealed: list[Callable[[], None]] = []
-        """Called by the next flush(): what has gathered since the last one is about to leave."""
         self.on_cancel_asked: Callable[[int, bool, bool], None] = lambda *_fields: None
         """Called with the lock held: number, force, recursive."""
         self.unhandled = 0
@@ -147,9 +148,9 @@ class Session:
 
     def gather(self) -> None:
         """Do as flush() does, but leave what was dropped: nobody waits for that."""
-        while self.unsealed:
-            self.unsealed[-1]()
-            self.unsealed.pop()
+        if self.unsealed:
+            for seal in list(self.unsealed):
+                seal()
         if self.tasks.open:
             self.tasks.close_open()
         if self.tasks.ready:

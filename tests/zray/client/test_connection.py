@@ -19,7 +19,7 @@ from zray.client.sending import Sender
 from zray.client.turns import Turns
 from zray.protocol import messages
 from zray.protocol.limits import LINE_S
-from zray.session.actors import ALIVE, ActorCall
+from zray.session.routes import ALIVE, ActorCall
 from zray.session.session import Session
 from zray.signals.locks import OwnLock, StateLock
 

@@ -7,7 +7,7 @@ Never   opens a socket.
 from zray.protocol import outcome
 from zray.protocol.ids import object_id
 from zray.session import account
-from zray.session.actors import ALIVE, ActorCall
+from zray.session.routes import ALIVE, ActorCall
 from zray.session.session import Session
 
 PROCESS, NODE, WORKER = b"process1", b"node----", b"worker-1"

@@ -28,9 +28,10 @@ from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import guest_id, node_of, worker_id
 from zray.protocol.limits import CALLS_BYTES_MAX, CALLS_MAX
 from zray.protocol.packing import unpackb
-from zray.session.actors import DEAD, ActorCall, ActorCalls, ActorRoute
+from zray.session.actors import ActorCalls
 from zray.session.outbox import Outbox
 from zray.session.references import Key, References
+from zray.session.routes import DEAD, ActorCall, ActorRoute
 
 ME, NODE, W1, W2 = b"a-client", b"the-node", b"worker-1", b"worker-2"
 ACTOR = ME + bytes(7) + b"\x09"
@@ -648,3 +649,38 @@ def test_a_program_that_serves_objects_gets_no_more_calls_together(client: Clien
         client.call()
     client.route.streams_on()
     assert client.route.together == 64
+
+
+@pytest.mark.parametrize("among", ["none", "over", "twice", "two returns", "another actor's"])
+def test_many_replies_end_their_calls_and_no_others(client, among):
+    client.lives()
+    client.references.waiting = ([None],)
+    numbers = [client.call() for _ in range(40)]
+    left = {client.call()}
+    if among == "over":
+        client.calls.replied([numbers[20]], [ONE], False)
+    elif among == "twice":
+        numbers.append(numbers[20])
+    elif among == "two returns":
+        numbers.append(client.call(returns=2))
+        left.add(numbers[-1])
+    elif among == "another actor's":
+        other = client.calls.route(ME + bytes(8))
+        client.calls.state_changed(other.actor, "ALIVE", W1, "endpoint", 0, DIED)
+        client.calls.call(other, ActorCall(1000, "m", 1, b"arguments", None, 0))
+        numbers.append(1000)
+    client.sent()
+    client.calls.replied(numbers, [ONE] * len(numbers), False)
+    assert client.results == dict.fromkeys(numbers, ONE)
+    assert set(client.references.news) == set(numbers)
+    assert client.calls.by_number.keys() == client.route.pending.keys() == left
+
+
+def test_many_late_replies_keep_their_calls_from_being_sent_again(client):
+    client.lives()
+    numbers = [client.call(retries=1) for _ in range(40)]
+    client.sent()
+    client.restarts(1)
+    client.calls.replied(numbers[:-1], [ONE] * 39, False)
+    client.lives(W2, 1)
+    assert client.sent() == [(W2, numbers[-1])]

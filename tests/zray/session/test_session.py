@@ -132,7 +132,7 @@ def test_an_argument_that_failed_fails_the_whole_chain_at_once(client: Client) -
 
 def test_a_held_call_lies_in_the_outbox_when_its_argument_has_arrived(client: Client) -> None:
     """Found by simulation (seed 253): the shell looks there, and nowhere else."""
-    from zray.session.actors import ActorCall
+    from zray.session.routes import ActorCall
 
     session = client.session
     argument = client.submit()
@@ -252,7 +252,7 @@ def test_items_of_a_map_that_a_dead_worker_had_stored_go_when_others_come(client
 
 
 def test_the_reply_of_an_actors_next_life_may_be_another(client: Client) -> None:
-    from zray.session.actors import ActorCall
+    from zray.session.routes import ActorCall
 
     session = client.session
     route = session.actors.route(ACTOR)
