@@ -57,6 +57,10 @@ _WORTH_US = 10_000.0
 """Work for which one more worker is asked for: fewer would spend it asking."""
 _TINY_US = 50.0
 """A task that takes less time than its messages would is done here."""
+_MESSAGE_BYTES = 12_000
+"""To carry so many bytes of its arguments costs this node as much once more."""
+_DEARER_MAX = 8
+"""However long its arguments are, a task that turns out long keeps others here for no longer."""
 _STALLED_S = 0.01
 """A worker that has not reported for so long is in the middle of a long task."""
 _STREAM_S = 0.02
@@ -184,14 +188,17 @@ class Borrowing:
         knows; as long as those here get on with it. The least that one takes counts: on busy CPUs
         the mean grows with what others do, and to borrow would make them busier.
         """
-        head = self._books.queues.by_shape[shape][0].task_class
-        if head.has_run and (head.least_us >= _TINY_US or head.estimate_us >= SHORT_US):
+        work = self._books.queues.by_shape[shape][0]
+        head = work.task_class
+        dearer = min(1 + len(work.payload) / work.count / _MESSAGE_BYTES, _DEARER_MAX)
+        is_long = head.least_us >= _TINY_US * dearer or head.estimate_us >= SHORT_US * dearer
+        if head.has_run and is_long:
             return False
         return self._places.may_run_here(shape.where, shape.amounts) and any(
             worker.lender is None
             and worker.outstanding
             and not worker.blocked
-            and now - worker.reported < _STALLED_S
+            and now - worker.reported < _STALLED_S * dearer
             for worker in self._books.running.get(shape, {}).values()
         )
 

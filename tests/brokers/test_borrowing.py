@@ -68,13 +68,13 @@ class Home:
         self.scheduler.check()
         return commands
 
-    def submit(self, count: int, where: object = None, **amounts: int) -> int:
+    def submit(self, count: int, where: object = None, nbytes: int = 0, **amounts: int) -> int:
         """Submit tasks that need these units, one CPU where none are said."""
         number, self.classes = self.classes, self.classes + 1
         spec = [b"f", "f", amounts or {"CPU": ONE}, 1, 3, None, 0, {}, 0, where]
         self.scheduler.declare(CLIENT, number, spec)
         first, self.next_number = self.next_number, self.next_number + count
-        self.scheduler.submit(CLIENT, [[number, first, count, 0, count, 0, 3]], [b""])
+        self.scheduler.submit(CLIENT, [[number, first, count, 0, count, 0, 3]], [bytes(nbytes)])
         return first
 
     def seek(self, after_s: float = 0.0) -> list[work.Borrow]:
@@ -177,6 +177,27 @@ def test_tasks_shorter_than_their_messages_stay_here() -> None:
     home.seek()
     assert home.seek(0.006) == []
     assert home.seek(0.1) != [], "a worker that does not get on with them needs help"
+
+
+@pytest.mark.parametrize(
+    ("each_bytes", "each_us", "is_asked"),
+    [(10, 150, True), (40_000, 150, False), (40_000, 300, True), (200_000, 500, True)],
+)
+def test_long_arguments_keep_tasks_here_that_take_less_than_to_carry_these(
+    each_bytes, each_us, is_asked
+):
+    home = Home()
+    first = home.submit(600, nbytes=600 * each_bytes)
+    for _ in range(4):
+        for command in home.take():
+            if isinstance(command, work.Run):
+                busy_us = each_us * (command.high - command.low)
+                home.finish(command.worker, first, command.low, command.high, busy_us)
+    assert home.scheduler.queues.task_count > 200
+    home.seek()
+    asked = home.seek(0.006)
+    assert bool(asked) == is_asked
+    assert asked or home.seek(0.1), "a worker that does not get on with them needs help"
 
 
 @pytest.mark.parametrize(("held_up_us", "is_asked"), [(300, False), (5_000, True)])
