@@ -33,8 +33,8 @@ def kept_arguments(
         references: of the worker.
     """
     places: list[tuple[int, bytes, Key, bytes]] = []
-    for position, (identity, _found) in filled.items():
-        if identity not in kept or type(position) is not int or position < 0:
+    for position, (identity, _found, *part) in filled.items():
+        if part or identity not in kept or type(position) is not int or position < 0:
             return None
         key = references.key_of(identity)
         known = references.results.get(key)

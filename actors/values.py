@@ -183,11 +183,12 @@ class Values:
         args, kwargs = decode_call(value, writable=writable)
         brought = self.bring(filled) if len(filled) > 1 and self._lacks(filled) else None
         try:
-            for position, (identity, found) in filled.items():
-                if type(position) is not int:
-                    kwargs[position] = self.fetch(identity, found, writable)
-                elif position >= 0:
-                    args[position] = self.fetch(identity, found, writable)
+            for position, (identity, found, *part) in filled.items():
+                places: Any = args if type(position) is int else kwargs
+                if part:
+                    places[position] = self._fetch_part(identity, found, writable, *part[:2])
+                elif places is kwargs or position >= 0:
+                    places[position] = self.fetch(identity, found, writable)
                 else:
                     self._came_along(identity, found)
         finally:
@@ -216,7 +217,7 @@ class Values:
     def _lacks(self, filled: dict[Any, Any]) -> bool:
         """Whether a call takes an object in a node's memory that is not kept for this thread."""
         kept = self.kept if get_ident() == self.keeper else ()
-        for identity, found in filled.values():
+        for identity, found, *_part in filled.values():
             if found[0] in _IN_MEMORY and identity not in kept:
                 return True
         return False
@@ -332,7 +333,10 @@ class Values:
         self, identity: bytes, found: bytes, writable: bool, begin: int, nbytes: int
     ) -> Any:
         """Return what lies in a part of an object that calls share (zray/client/parcels.py)."""
-        is_keeper = get_ident() == self.keeper
+        is_keeper, parcel = get_ident() == self.keeper, self._parcel
+        if is_keeper and parcel is not None and parcel.identity == identity:
+            self.kept[identity] = True
+            return blob.decode(parcel.view[begin : begin + nbytes], writable=writable)
         if is_keeper:
             self._seen[identity] = None  # More calls will want it.
         value = self.fetch(identity, found, writable, part=(begin, nbytes))

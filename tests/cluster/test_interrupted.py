@@ -35,6 +35,11 @@ def same(value):
     return value
 
 
+@zray.remote
+def size(value):
+    return len(value)
+
+
 @zray.remote(num_cpus=0)
 class Echo:
     def same(self, value):
@@ -100,6 +105,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "drop": lambda _echo: drop_large(),
     "pass-on": lambda echo: [same.remote(same.remote(1)), echo.same.remote(same.remote(2))],
     "share": share_middle,
+    "pass-many": lambda _echo: [size.remote(zray.put(bytes(60_000))) for _ in range(24)],
     "nested": lambda _echo: zray.get(same.remote([same.remote(1)])),
     "round": lambda echo: a_round(echo, waits_for_weights=False),
     "round-behind": lambda echo: a_round(echo, waits_for_weights=True),

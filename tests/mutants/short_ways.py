@@ -14,8 +14,37 @@ _NAMES = "tests/cluster/test_task_names.py::"
 _RINGS = "tests/zray/net/test_rings.py"
 _PARCELS = "tests/zray/client/test_parcels.py"
 _CALLS = "tests/zray/session/test_actors.py"
+_IN_PARCELS = "tests/cluster/test_values_in_parcels.py"
 
 SHORT_WAYS = (
+    Fault(
+        "in bulk a call does not keep the parcel that its ref's value lies in",
+        "zray/client/parcels.py",
+        "        keep(parcel.holder)\n",
+        "",
+        _IN_PARCELS,
+    ),
+    Fault(
+        "in bulk the lineage names a parcel for a ref",
+        "zray/protocol/outcome.py",
+        "named[4 if len(named) > 4 else 0]",
+        "named[0]",
+        _IN_PARCELS,
+    ),
+    Fault(
+        "in bulk a journal names a parcel for a value",
+        "zray/client/parcels.py",
+        "if route is not None and route.is_journaled:",
+        "if False:",
+        _IN_PARCELS,
+    ),
+    Fault(
+        "in bulk quick tasks leave with their long arguments",
+        "brokers/scheduling/borrowing.py",
+        "head.least_us >= _TINY_US * dearer",
+        "head.least_us >= _TINY_US",
+        "tests/brokers/test_borrowing.py",
+    ),
     Fault(
         "in bulk a ring is written where it was not read yet",
         "zray/net/rings.py",

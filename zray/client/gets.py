@@ -28,8 +28,8 @@ from zray.protocol.limits import BATCH_TASKS_MAX
 from zray.protocol.purposes import Purpose
 from zray.serialization import blob
 from zray.session.references import Key
-from zray.session.session import Watch
 from zray.session.unheard import Alarm
+from zray.session.watch import Watch
 from zray.signals.locks import whole
 from zray.signals.steps import run_all
 

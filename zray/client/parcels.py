@@ -3,6 +3,7 @@
 What    An array of 40 kB in a message is copied a dozen times, by four processes. After the first
         few since the last flush, Parcels writes what a call takes into shared memory, behind that
         of the call before it, and the message names the place. Readers copy their part out.
+        So it does with the values of refs that many calls take one each of, such as results.
 Never   writes to an object that may have left: another node would have copied it without what is
         written later. So in a cluster the next flush seals it, else the first that finds no news.
 """
@@ -12,6 +13,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from zray import errors
 from zray.protocol import outcome
 from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.refs import ObjectRef
@@ -20,6 +22,7 @@ from zray.signals.steps import at_once
 
 if TYPE_CHECKING:
     from zray.client.gets import Gets
+    from zray.session.shared_argument import Keep, Part
 
 PART_BYTES_MIN = 4096
 """Smaller arguments ride in messages always."""
@@ -32,6 +35,10 @@ round, and is warm. For a larger one the client would have to wait: the node len
 that size (zray/client/extents.py)."""
 _USUAL_BYTES = 4 * INLINE_BYTES_MAX
 """Who usually has more than this for a flush makes a stream of calls."""
+_VALUES = (outcome.PICKLE, outcome.BLOB)
+_VALUES_OF_TASKS_BYTES, _VALUES_OF_CALLS_BYTES = _USUAL_BYTES, 1 << 20
+"""Fewer values of refs at a time, as in the steps of a parameter server, are quicker in messages
+that pass the node by."""
 _RESTS = 1000
 """Calls after a message from another node: where those work for us, each of them would fetch the
 whole parcel for its share of the calls, which takes twice as long as messages."""
@@ -72,9 +79,16 @@ class Parcels:
         share_bytes = runtime.objects.capacity_bytes // _STORE_SHARE
         self._first_bytes = min(_FIRST_BYTES, share_bytes)
         self._stream_bytes = min(_STREAM_BYTES, share_bytes)
+        if runtime.role == "driver":  # What a worker has submitted may have to outlive its node.
+            runtime.session.in_parcel = self._write_value
 
-    def takes(self, nbytes: int) -> bool:
-        """Whether arguments of this size, which are not small, go into a parcel."""
+    def takes(self, nbytes: int, *, after_bytes: int = 0) -> bool:
+        """Whether arguments of this size, which are not small, go into a parcel.
+
+        Args:
+            nbytes: how many they are.
+            after_bytes: only where a flush takes more along; 0: after the first few.
+        """
         elsewhere = self.runtime.inbox.from_elsewhere
         if elsewhere != self._from_elsewhere:
             self._from_elsewhere, self._rests = elsewhere, _RESTS
@@ -85,7 +99,9 @@ class Parcels:
         if not before:
             self.runtime.session.unsealed[self._seal] = None
         self._since_flush = before + nbytes
-        is_bulk = before > INLINE_BYTES_MAX or self.open is not None or self._usual > _USUAL_BYTES
+        is_bulk = max(before, self._usual) > (after_bytes or _USUAL_BYTES) or (
+            not after_bytes and (before > INLINE_BYTES_MAX or self.open is not None)
+        )
         return is_bulk and nbytes <= min(_PART_BYTES_MAX, self._first_bytes // 4)
 
     def write(self, encoded: blob.Encoded) -> tuple[bytes, ObjectRef[object]]:
@@ -105,9 +121,54 @@ class Parcels:
                 lock.release()
             self._open_another()
 
+    def _write_value(self, found: bytes, actor: bytes, keep: Keep) -> Part | None:
+        """Write the value of a ref that a call takes. The caller holds the session's lock.
+
+        So it waits for nothing: where no extent is idle, the node is asked for some.
+
+        Returns where it lies; None: in no parcel.
+
+        Args:
+            found: the outcome.
+            actor: who is called; empty for a task.
+            keep: is given the parcel.
+        """
+        nbytes, runtime = len(found), self.runtime
+        route = runtime.session.actors.routes.get(actor)
+        if route is not None and route.is_journaled:
+            return None  # Its journal has the value then, and can be replayed without this node.
+        after_bytes = _VALUES_OF_CALLS_BYTES if actor else _VALUES_OF_TASKS_BYTES
+        is_worth_it = nbytes > PART_BYTES_MIN and found[0] in _VALUES
+        if not (is_worth_it and self.takes(nbytes, after_bytes=after_bytes)):
+            return None
+        if self.open is None or self.open.used + nbytes > len(self.open.view):
+            self._open_idle()
+        parcel = self.open
+        if parcel is None:
+            return None
+        begin, number = parcel.used, parcel.number
+        parcel.used = begin + nbytes + -nbytes % blob.ALIGNMENT_BYTES
+        parcel.view[begin : begin + nbytes] = found
+        keep(parcel.holder)
+        return parcel.holder.id, runtime.results[number], begin, nbytes
+
+    def _open_idle(self) -> None:
+        self._close()
+        objects, wanted = self.runtime.objects, self._next_bytes
+        try:
+            segment = objects.segment
+            extent = objects.idle(wanted, waits=False)
+            if extent is not None:
+                self._begin(*extent, segment.writable(extent[0], wanted))
+        except errors.ObjectStoreFullError:
+            return  # This process can't map the store now. Messages do as well.
+
+    @property
+    def _next_bytes(self) -> int:
+        return self._stream_bytes if self._usual > _USUAL_BYTES else self._first_bytes
+
     def _open_another(self) -> None:
-        objects = self.runtime.objects
-        wanted = self._stream_bytes if self._usual > _USUAL_BYTES else self._first_bytes
+        objects, wanted = self.runtime.objects, self._next_bytes
         offset, extent_bytes = objects.reserve(wanted)
         view = objects.segment.writable(offset, wanted)
         with self.runtime.lock:

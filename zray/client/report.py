@@ -23,7 +23,7 @@ from zray.client.runtime import Runtime
 from zray.protocol import frames, messages
 from zray.protocol.limits import PROCESS_STATE_BYTES_MAX
 from zray.session import account
-from zray.session.session import Watch
+from zray.session.watch import Watch
 
 ROWS_MAX = 1000
 """Of each kind of thing that waits or runs here, so many are named."""

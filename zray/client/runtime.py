@@ -264,7 +264,8 @@ class Runtime(Gets):
             inside = [ref.key for ref in packed.inside] if packed.inside else None
             number = session.linger(task_class, packed.blob, inside, packed.keep) if inside else 0
             return number or session.tasks.submit(task_class, packed.blob, packed.keep)
-        ready = session.arguments_ready(packed.blob, packed.slots)
+        assert packed.keep is not None
+        ready = session.arguments_ready(packed.blob, packed.slots, b"", packed.keep.append)
         if ready is not None:
             return session.tasks.submit(task_class, ready[0], packed.keep, ready[1])
         session.now = time.monotonic()
@@ -560,8 +561,10 @@ class Runtime(Gets):
                         session.streams.start(taken)
                     arguments: bytes | None = data
                     if slots:
-                        ready = session.arguments_ready(data, slots, route.actor)
+                        kept = [keep]
+                        ready = session.arguments_ready(data, slots, route.actor, kept.append)
                         arguments = None if ready is None else ready[0]
+                        keep = kept if len(kept) > 1 else keep
                     call = ActorCall(taken, method, returns, arguments, keep, retries)
                     session.actors.call(route, call)
                     if slots and arguments is None:

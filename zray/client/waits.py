@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.protocol.purposes import Purpose
 from zray.refs import ObjectRef, ObjectRefGenerator
-from zray.session.session import Watch
+from zray.session.watch import Watch
 from zray.signals.locks import whole
 
 if TYPE_CHECKING:

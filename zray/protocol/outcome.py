@@ -6,7 +6,7 @@ Never   unpickles.
 """
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from .ids import ObjectId
@@ -111,6 +111,7 @@ def arguments(blob: bytes, filled: dict[Any, Any]) -> bytes:
     """Arguments of which some, by position or name, are [object id, outcome] pairs.
 
     Where all of them lie in a part of an object, these are [object id, outcome, begin, bytes].
+    Where the value of one does, the id of its own object follows these four.
     Negative positions have values of refs that are inside of the arguments.
     Small values are simply written among the others where that can be.
     """
@@ -120,6 +121,12 @@ def arguments(blob: bytes, filled: dict[Any, Any]) -> bytes:
             return written
     packed: bytes = packb((blob, filled))
     return _ARGUMENTS + packed
+
+
+def ref_of(named: Sequence[Any]) -> ObjectId:
+    """Return the object whose ref was in the place that this is filled into."""
+    identity: ObjectId = named[4 if len(named) > 4 else 0]
+    return identity
 
 
 def without_name(arguments: bytes) -> bytes:

@@ -46,8 +46,8 @@ def with_values(call: bytes, filled: dict[Any, Any]) -> bytes | None:
     """
     # Slices cost less than calls: this is in the way of each task that takes another's result.
     if call == ONE_NONE:
-        ((identity, value),) = filled.values()
-        return with_one(value, identity)
+        (only,) = filled.values()
+        return with_one(only[1], only[0])
     if len(call) > _BYTES_MAX:
         return None
     body, ids = call[_FRAMED_AT if call[2] == FRAME else _BARE_AT :], _HOW_MANY[len(filled)]

@@ -83,7 +83,7 @@ def _named(arguments: bytes) -> Iterable[tuple[int | str, bytes]]:
     elif arguments[:1] == bytes((outcome.ARGUMENTS,)):
         inner, filled = outcome.arguments_parts(arguments)
         if inner:  # Else the one object is the arguments themselves.
-            yield from ((place, named[0]) for place, named in filled.items())
+            yield from ((place, outcome.ref_of(named)) for place, named in filled.items())
             yield from _named(inner)
     else:
         yield from enumerate(written_into(arguments))

@@ -9,6 +9,7 @@ What    Pure machines that share one Outbox and one table of outcomes:
         lingering.py (those that wait a moment for the refs inside of theirs),
         actors.py (calls in order, incarnations), routes.py (what is known of one actor),
         shared_argument.py (what thousands of calls take in the same place),
+        watch.py (what somebody waits for of many),
         streams.py (generators), session.py (the door: one rule per message),
         unheard.py (errors that somebody waits for, or nobody),
         account.py (what waits for what, for people).

@@ -8,7 +8,7 @@ Never   knows when an outcome comes: Session fills it in.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from zray.protocol.ids import TASK_NUMBER_MAX, return_number
 from zray.protocol.outcome import PICKLE
@@ -17,7 +17,7 @@ from .actors import ActorCalls
 from .batches import TaskClass
 from .references import Key, References
 from .routes import ActorRoute
-from .shared_argument import Slots, inputs_in
+from .shared_argument import Keep, Slots, inputs_in
 from .tasks import Tasks
 
 Complete = Callable[[bytes], None]
@@ -56,12 +56,18 @@ class Held(Protocol):
         """For people who ask what waits."""
         ...
 
+    @property
+    def keep_too(self) -> Keep | None:
+        """What is given a parcel that a value was written into; None: none may be."""
+        ...
+
 
 class HeldCall:
     """A call, a map or the making of an actor that waits for its arguments."""
 
     __slots__ = ("_complete", "_fail", "blob", "filled", "since", "slots", "whose")
     since: float
+    keep_too = None
 
     def __init__(
         self,
@@ -122,6 +128,13 @@ class HeldTask:
         """For people who ask what waits."""
         return self.number, 1, self.task_class.name_in(self.blob), b""
 
+    def keep_too(self, holder: object) -> None:
+        """Keep this as long as what its arguments refer to."""
+        if isinstance(self.keep, list):
+            cast("list[object]", self.keep).append(holder)  # A lease transfers what is in a list.
+        else:
+            self.keep = self.keep, holder
+
     @property
     def is_waiting(self) -> bool:
         """Whether it has neither left nor ended."""
@@ -181,6 +194,12 @@ class HeldActorCall:
     def whose(self) -> Whose:
         """For people who ask what waits."""
         return self.number, 1, self.method, self.route.actor
+
+    def keep_too(self, holder: object) -> None:
+        """Keep this as long as what its arguments refer to."""
+        call = self.route.pending.get(self.number)
+        if call is not None:
+            call.keep = call.keep, holder
 
     def complete(self, arguments: bytes) -> None:
         """All arguments are here."""

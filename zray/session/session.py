@@ -6,7 +6,6 @@ Never   opens a socket, reads a clock, starts a thread, pickles.
 Spec    docs/reference/protocol.md.
 """
 
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence, Sized
 from functools import partial
 from typing import Any, ClassVar
@@ -36,34 +35,22 @@ from .lingering import Lingering
 from .outbox import Outbox
 from .references import Key, References
 from .routes import DEAD, ActorCall, ActorRoute
-from .shared_argument import ONLY, SharedArguments, Slots, Taken, inputs_in
+from .shared_argument import (
+    ONLY,
+    Filled,
+    Keep,
+    Named,
+    Part,
+    SharedArguments,
+    Slots,
+    Taken,
+    inputs_in,
+)
 from .streams import Streams
 from .tasks import Tasks
+from .watch import Watch
 
 ErrorOutcome = Callable[[str, str], bytes]
-
-
-class Watch:
-    """Keys that somebody waits for, and those of them that have come, in the order they came.
-
-    Args:
-        purpose: Purpose.PLACE where a value on another node, or on disk, has come; else it is
-            brought here first.
-    """
-
-    __slots__ = ("arrived", "closed", "keys", "purpose")
-
-    def __init__(self, purpose: int = Purpose.GET) -> None:
-        self.purpose = purpose
-        self.keys: set[Key] = set()
-        """Not here yet."""
-        self.arrived: deque[Key] = deque()
-        self.closed = False
-        """Nobody looks any more. Set without the lock: a collected generator does it, too."""
-
-    def has(self, count: int) -> bool:
-        """Whether as many have come, or had come before."""
-        return len(self.arrived) >= count
 
 
 class Session:
@@ -113,6 +100,8 @@ class Session:
             *(self.outbox.calls, self.outbox.messages, self.outbox.connections),
         )
         """The same of what messages may have brought about."""
+        self.in_parcel: Callable[[bytes, bytes, Keep], Part | None] = lambda *_fields: None
+        """Set by the shell: write a value into a parcel, if that is worth it and takes no wait."""
         self.on_cancel_asked: Callable[[int, bool, bool], None] = lambda *_fields: None
         """Called with the lock held: number, force, recursive."""
         self.unhandled = 0
@@ -209,8 +198,10 @@ class Session:
                 held.slots.clear()
                 return None
         if not is_inside:
-            is_copied = len(found) >= COPIED_VALUE_BYTES_MIN
-            named = self._as_argument(key, found, held.whose[3] if is_copied else b"")
+            if len(found) >= COPIED_VALUE_BYTES_MIN:
+                named = self._as_argument(key, found, held.whose[3], held.keep_too)
+            else:
+                named = self._as_argument(key, found, b"", None)
             for position in positions:
                 held.filled[position] = named
         elif found[0] == outcome.PICKLE or found[0] == outcome.BLOB:
@@ -220,15 +211,19 @@ class Session:
         del held.slots[key]
         return True
 
-    def _as_argument(self, key: Key, found: bytes, actor: bytes) -> tuple[ObjectId, bytes]:
+    def _as_argument(self, key: Key, found: bytes, actor: bytes, keep: Keep | None) -> Named:
         """Return what stands for an object's value in a call of this actor, or in a task."""
         if len(found) >= COPIED_VALUE_BYTES_MIN:
+            is_new = self.taken.is_new(key)
             times = 1 if actor else max(1, self.tasks.rounds.expected)
             if not actor and self.references.is_at_node(key):
                 if self.taken.copied_for_good(key, len(found), times):
                     found = outcome.AT_NODE  # It can't move any more: workers ask for it once.
             elif self.taken.copied(key, len(found), actor, times):
                 found = self.references.stored(key)
+            part = self.in_parcel(found, actor, keep) if is_new and keep is not None else None
+            if part is not None:
+                return *part, self.references.id_of(key)
         if found[0] == outcome.STORED or found[0] == outcome.ELSEWHERE:
             # What is on another node or on disk is fetched by who needs it, where that runs.
             self.references.share(key)
@@ -340,7 +335,7 @@ class Session:
         self._hold(HeldActorCall(self.actors, route, number, method, blob, slots))
 
     def arguments_ready(
-        self, blob: bytes, slots: Slots, actor: bytes = b""
+        self, blob: bytes, slots: Slots, actor: bytes = b"", keep: Keep | None = None
     ) -> tuple[bytes, Sequence[ObjectId]] | None:
         """Return arguments with their references filled in, and what inputs_in() says of them.
 
@@ -350,6 +345,7 @@ class Session:
             blob: the arguments, with None in the place of each reference.
             slots: these places.
             actor: who is called; empty for a task.
+            keep: is given what else the call needs from now on; None: it can't keep anything.
         """
         results, taken = self.results, self.taken
         for key in slots:
@@ -362,9 +358,9 @@ class Session:
             arguments = shared.with_others(blob, results)
             if arguments is not None:
                 return arguments, shared.inputs
-        filled: dict[int | str, tuple[ObjectId, bytes]] = {}
+        filled: Filled = {}
         for key, positions in slots.items():
-            named = self._as_argument(key, results[key], actor)
+            named = self._as_argument(key, results[key], actor, keep)
             for position in positions:
                 filled[position] = named
         if taken.came_again(slots, filled):

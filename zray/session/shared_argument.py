@@ -7,7 +7,8 @@ Never   shares an object with the node: the call that they were made of has done
         SharedArguments: a thread that has them goes on with them while another one makes others.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from zray.protocol import outcome
 from zray.protocol.ids import ObjectId
@@ -19,8 +20,14 @@ Slots = dict[Key, Sequence[int | str]]
 """The positions and names of the arguments that take the value of an object."""
 ONLY: Sequence[int | str] = (0,)
 """Those of a call's only argument. The collector does not look at a dict that has no lists."""
-Filled = dict[int | str, tuple[ObjectId, bytes]]
-"""The id and the outcome of an object, by position or name."""
+Part = tuple[ObjectId, bytes, int, int]
+"""The id and the outcome of a parcel, where in it a value begins, and its bytes."""
+Named = tuple[ObjectId, bytes] | tuple[ObjectId, bytes, int, int, ObjectId]
+"""The id and the outcome of an object; or a Part with its value, and its id."""
+Filled = dict[int | str, Named]
+"""By position or name."""
+Keep = Callable[[Any], None]
+"""Keeps a reference until a call has its outcome."""
 
 _SHARED_MAX = 8
 """Calls with more objects gather something: the next one has others."""
@@ -29,13 +36,13 @@ _KNOWN_MAX = 256
 
 def inputs_in(filled: Filled) -> Sequence[ObjectId]:
     """Return the ids of large arguments, where one at least is not in this node's memory."""
-    for _identity, found in filled.values():
-        if found == outcome.ELSEWHERE_OUTCOME:
+    for named in filled.values():
+        if named[1] == outcome.ELSEWHERE_OUTCOME:
             break
     else:
         return ()
     places = (outcome.STORED, outcome.ELSEWHERE)
-    return list({identity: None for identity, found in filled.values() if found[0] in places})
+    return list({named[0]: None for named in filled.values() if named[1][0] in places})
 
 
 class SharedArguments:
@@ -95,12 +102,19 @@ class Taken:
             return False
         keys = tuple(slots)
         if self._met.get(keys[0]) == keys:
-            return all(len(found) < COPIED_VALUE_BYTES_MIN for _id, found in filled.values())
+            return all(
+                len(named) == 2 and len(named[1]) < COPIED_VALUE_BYTES_MIN
+                for named in filled.values()
+            )
         if len(self._met) >= _KNOWN_MAX:
             self._met.clear()
             self.shared.clear()
         self._met[keys[0]] = keys
         return False
+
+    def is_new(self, key: Key) -> bool:
+        """Whether no call has had a copy of this value of late."""
+        return key not in self._copied
 
     def copied_for_good(self, key: Key, nbytes: int, times: int) -> bool:
         """Do as copied() does for a task; once that has said so, this does for all that follow."""
