@@ -24,6 +24,7 @@ from zray.client.execution import Execution
 from zray.client.inbox_loop import InboxLoop
 from zray.client.runtime import STREAMING
 from zray.net.shortages import start_thread
+from zray.protocol.outcome import BLOB, PICKLE
 
 from . import context
 from .call_runner import CallRunner
@@ -355,7 +356,8 @@ class EventLoop:
             attempts -= 1 if attempts > 0 else 0
         if call.returns == 1:
             found = runner.values.make_outcome(value, call.client, call.number)
-            workplace.outbound.reply(call.client, call.number, found, True)
+            is_special = found[0] != PICKLE and found[0] != BLOB
+            workplace.outbound.reply(call.client, call.number, found, is_special)
             return
         if call.returns > 1 and hasattr(value, "__anext__"):
             yielded: list[Any] = []

@@ -12,9 +12,11 @@ import concurrent.futures
 import contextlib
 import dataclasses
 import inspect
+import mmap
+import os
 import threading
 from collections.abc import Callable, Generator, Iterator
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,6 +25,7 @@ import zray
 from scripts.bench import limits, measuring
 from scripts.bench.bench_node import NUM_CPUS, Bench, idle_workers
 from scripts.bench.curve import Curve, Row, number
+from zray.store.memory_file import memory_file
 from zray.testing import Cluster
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -32,8 +35,9 @@ way, next to a plain task of the same moment. What a row may cost is a multiple 
 fails where one costs half as much again."""
 
 BARE = """Ratio: to a plain task of zray. Arrays: two processes with pickle and pyzmq that get them
-from a third in batches, and do nothing else. gather: of as many awaitable objects by asyncio
-alone."""
+from a third in batches, and do nothing else. There and back: plain tasks, whose arrays the program
+itself copies into shared memory and out of it, without any books. gather: of as many awaitable
+objects by asyncio alone."""
 CALLS = 4000
 ARRAYS = 12
 """In a message of the bare pipeline: the quickest of those tried."""
@@ -44,6 +48,8 @@ WEIGHTS = 100_000
 """Numbers of eight bytes: the policy of a rollout."""
 SMALL_WEIGHTS = 5000
 SCALE = np.ones(4)
+_BOTH_WAYS = "array of 40 kB, there and back"
+_SLOT_BYTES = 40_000
 
 
 @dataclasses.dataclass
@@ -321,6 +327,10 @@ def _variations() -> Iterator[Variation]:
     yield Variation("array of 40 kB", 7.0, _all(lambda _: drop.remote(np.zeros(5000))), 0.25)
     yield Variation("bytes of 40 kB", 7.0, _all(lambda _: drop.remote(bytes(40_000))), 0.25)
     yield Variation("result of 40 kB", 7.0, _all(lambda _: make.remote(5000)), 0.1)
+    yield Variation(_BOTH_WAYS, 7.0, _all(lambda _: same.remote(np.zeros(5000))), 0.25)
+    yield Variation(
+        "result of 40 kB as argument", 14.0, _all(lambda _: drop.remote(make.remote(5000))), 0.25
+    )
     yield Variation("result of 400 kB", 25.0, _all(lambda _: make.remote(50_000)), 0.05)
     yield Variation(
         "two returns",
@@ -365,6 +375,32 @@ def _variations() -> Iterator[Variation]:
     yield Variation("8 threads, one task at a time", 15.0, _threads, 0.5)
 
 
+@cache
+def _mapped(path: str) -> memoryview:
+    with open(path, "r+b") as file:
+        return memoryview(mmap.mmap(file.fileno(), 0))
+
+
+def _write(path: str, slot: int, array: Any) -> int:
+    _mapped(path)[slot * _SLOT_BYTES : (slot + 1) * _SLOT_BYTES] = array.data.cast("B")
+    return slot
+
+
+def _read(path: str, slot: int) -> Any:
+    return np.frombuffer(bytearray(_mapped(path)[slot * _SLOT_BYTES : (slot + 1) * _SLOT_BYTES]))
+
+
+@zray.remote
+def same_by_hand(path: str, slot: int) -> int:
+    """Write the array of one slot to the next one."""
+    return _write(path, slot + 1, _read(path, slot))
+
+
+def _by_hand(path: str, count: int) -> list[Any]:
+    refs = [same_by_hand.remote(path, _write(path, 2 * n, np.zeros(5000))) for n in range(count)]
+    return [_read(path, slot) for slot in zray.get(refs)]
+
+
 def _floors(take: limits.Pipeline, make: limits.Pipeline) -> Iterator[Variation]:
     """Yield what the dearest of them cost without zray."""
 
@@ -378,6 +414,11 @@ def _floors(take: limits.Pipeline, make: limits.Pipeline) -> Iterator[Variation]
 
     yield Variation("array of 40 kB", 0.0, lambda n: take.run_s(n, ARRAYS), 0.25)
     yield Variation("result of 40 kB", 0.0, lambda n: make.run_s(n, ARRAYS), 0.25)
+    with open(memory_file(), "r+b") as file:
+        file.truncate(2 * CALLS * _SLOT_BYTES)
+        path = f"/proc/{os.getpid()}/fd/{file.fileno()}"
+        yield Variation(_BOTH_WAYS, 0.0, partial(_by_hand, path), 0.25)
+        _mapped.cache_clear()
     yield Variation("await asyncio.gather", 0.0, lambda n: asyncio.run(gather(n)))
 
 
