@@ -18,6 +18,13 @@ _IN_PARCELS = "tests/cluster/test_values_in_parcels.py"
 
 SHORT_WAYS = (
     Fault(
+        "in bulk a question for spare extents overtakes one that waits for room",
+        "zray/client/questions.py",
+        "self.ahead[:] if all(each.is_ahead for each in self._owed[:]) else []",
+        "self.ahead[:]",
+        "tests/zray/client/test_extents.py",
+    ),
+    Fault(
         "in bulk a call does not keep the parcel that its ref's value lies in",
         "zray/client/parcels.py",
         "        keep(parcel.holder)\n",

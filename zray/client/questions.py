@@ -44,10 +44,12 @@ class _Client(Protocol):
 class Question:
     """A request to the node, and what it has answered."""
 
-    __slots__ = ("answer",)
+    __slots__ = ("answer", "is_ahead")
 
     def __init__(self) -> None:
         self.answer: bytes | None = None
+        self.is_ahead = False
+        """Nobody waits for it, and the node answers it at once."""
 
     def value(self) -> Any:
         """Return what the answer brings; raises the error that it is."""
@@ -116,6 +118,7 @@ class Questions:
 
         await_answer() brings what comes of it.
         """
+        question.is_ahead = True
         at_once(partial(self.ahead.append, (frames.pack(kind, *fields), question)), then)
 
     def is_unasked(self, question: Question) -> bool:
@@ -123,8 +126,11 @@ class Questions:
         return any(question is other for _packed, other in self.ahead)
 
     def leaving_ahead(self) -> tuple[list[bytes], list[Callable[[], object]]]:
-        """Return what was asked ahead, and functions of C for the step that sends it."""
-        leaving = self.ahead[:]
+        """Return what was asked ahead, and functions of C for the step that sends it.
+
+        Nothing where another answer is owed: that may take its time, and theirs would pass for it.
+        """
+        leaving = self.ahead[:] if all(each.is_ahead for each in self._owed[:]) else []
         asked = partial(self._owed.extend, [question for _packed, question in leaving])
         forget = partial(self.ahead.__delitem__, slice(0, len(leaving)))
         return [packed for packed, _question in leaving], [asked, forget]

@@ -9,9 +9,11 @@ from __future__ import annotations
 import socket
 import struct
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.waiting import wait_until
 from zray import errors
 from zray.client.extents import Extents
 from zray.client.questions import Questions
@@ -174,3 +176,18 @@ def test_who_looks_for_an_idle_extent_keeps_what_it_has_taken(node: Node) -> Non
     assert extents.take_idle(SIZE) is None
     assert set(extents._taken) == {0, SIZE}
     assert node.questions.ahead, "the node is asked for more"
+
+
+def test_nothing_is_asked_ahead_while_another_thread_waits_for_room(node: Node) -> None:
+    """The node would answer it first, and each would get the other's answer."""
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(node.take, 2 * SIZE)
+        assert wait_until(node.heard) == [(messages.ALLOCATE, 2 * SIZE)]
+        assert node.extents.take_idle(SIZE, waits=False) is None
+        node.flush()
+        heard = node.heard()
+        node.answer([0, 2 * SIZE, False, []])
+        assert waiting.result(10) == (0, 2 * SIZE, False)
+    assert heard == []
+    node.flush()
+    assert node.heard() == [(messages.SPARES, SIZE)]
