@@ -120,7 +120,7 @@ def test_two_that_wait_for_each_other_both_go_on(tmp_path):
 
 
 def test_calls_beyond_the_bytes_an_actor_may_owe_are_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr("zray.session.actors.ACTOR_BACKLOG_BYTES_MAX", MB)
+    monkeypatch.setattr("zray.session.routes.ACTOR_BACKLOG_BYTES_MAX", MB)
     path = str(tmp_path / "go")
     maker = MAKERS["sync"].remote()
     refs = []

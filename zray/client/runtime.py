@@ -37,7 +37,7 @@ from zray.options.feasibility import infeasible
 from zray.protocol import messages, outcome
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import number_of, object_id, owner_of, task_number_of
-from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX, INLINE_BYTES_MAX, MAP_CHUNK_TASKS
+from zray.protocol.limits import INLINE_BYTES_MAX, MAP_CHUNK_TASKS
 from zray.protocol.pickles import ONE_NONE
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
 from zray.serialization import blob
@@ -553,8 +553,7 @@ class Runtime(Gets):
         try:
             lock.acquire()
             try:
-                if route.pending_calls_max >= 0 or route.pending_bytes > ACTOR_BACKLOG_BYTES_MAX:
-                    route.check_room()
+                route.check_room()
                 try:
                     taken = session.tasks.take_numbers()
                     if returns == STREAMING:
