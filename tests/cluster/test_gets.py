@@ -259,3 +259,18 @@ def test_one_of_many_values_that_can_not_be_read_says_so(tmp_path):
     refs = [touching.remote(tmp_path / "no such folder" / "file"), *map(same.remote, range(200))]
     with pytest.raises(zray.exceptions.SerializationError, match="no such folder"):
         zray.get(refs)
+
+
+@zray.remote(num_cpus=0)
+def stopping():
+    class Stopping:
+        def __reduce__(self):
+            return next, (iter(()),)
+
+    return Stopping()
+
+
+def test_a_value_whose_reading_raises_stop_iteration_does_not_end_the_list():
+    refs = [*map(same.remote, range(10)), stopping.remote(), same.remote(0)]
+    with pytest.raises(zray.exceptions.SerializationError, match="StopIteration"):
+        zray.get(refs)

@@ -229,8 +229,9 @@ class Gets(Client):
         kinds = set(map(_kind_of, outcomes))
         if not kinds <= _INLINE:
             return None
+        decode = blob.decode if outcome.BLOB in kinds else _loads
         try:
-            return list(map(blob.decode if outcome.BLOB in kinds else _loads, outcomes))
+            return [decode(found) for found in outcomes]  # map() would end at a StopIteration.
         except errors.ZrayError:
             raise
         except Exception:
