@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 import zray
-from tests.waiting import wait_until
 from zray.util.actor_pool import ActorPool
 from zray.util.completion import as_completed
 from zray.util.multiprocessing import Pool
@@ -206,71 +205,12 @@ def test_as_completed_ends_at_its_time():
     cancel([slow])
 
 
-@zray.remote(num_cpus=0)
-def when_there(path, value=None):
-    wait_until(path.exists, timeout_s=SOON_S)
-    return value
-
-
-@zray.remote(num_cpus=0)
-def same(value):
-    return value
-
-
-@zray.remote(num_cpus=0)
-def touching(path):
-    """Return what makes a file where it is read."""
-
-    class Touching:
-        def __reduce__(self):
-            return path.touch, ()
-
-    return Touching()
-
-
-def test_the_first_of_many_values_are_read_while_the_last_is_being_made(tmp_path):
-    first = [touching.remote(tmp_path / "read"), *map(same.remote, range(199))]
-    zray.wait(first, num_returns=len(first))
-    last = when_there.remote(tmp_path / "read", "last")
-    assert zray.get([*first, last]) == [None, *range(199), "last"]
-
-
-@pytest.mark.parametrize("at", [0, 63, 64, 150, 299])
-@pytest.mark.parametrize("nbytes", [8, 5000, 100_000])
-def test_many_values_keep_their_order_whatever_is_among_them(at, nbytes):
-    refs = [same.remote(np.full(nbytes, 7, "u1") if item == at else item) for item in range(300)]
-    found = zray.get(refs)
-    assert found.pop(at).tobytes() == b"\7" * nbytes
-    assert found == [item for item in range(300) if item != at]
-
-
 @pytest.mark.parametrize("at", [1, 100, 299])
 def test_one_of_many_that_fails_ends_the_get_while_the_first_still_runs(at):
     began = time.monotonic()
-    refs = [sleep.options(name="long").remote(LONG_S), *map(same.remote, range(299))]
+    refs = [sleep.options(name="long").remote(LONG_S), *map(sleep.remote, [0] * 299)]
     refs[at] = fail.remote(0.2)
     with pytest.raises(ValueError, match="at once"):
         zray.get(refs)
     cancel(refs[:1])
     assert time.monotonic() - began < SOON_S
-
-
-def test_one_of_many_values_that_can_not_be_read_says_so(tmp_path):
-    refs = [touching.remote(tmp_path / "no such folder" / "file"), *map(same.remote, range(200))]
-    with pytest.raises(zray.exceptions.SerializationError, match="no such folder"):
-        zray.get(refs)
-
-
-@zray.remote(num_cpus=0)
-def stopping():
-    class Stopping:
-        def __reduce__(self):
-            return next, (iter(()),)
-
-    return Stopping()
-
-
-def test_a_value_whose_reading_raises_stop_iteration_does_not_end_the_list():
-    refs = [*map(same.remote, range(10)), stopping.remote(), same.remote(0)]
-    with pytest.raises(zray.exceptions.SerializationError, match="StopIteration"):
-        zray.get(refs)

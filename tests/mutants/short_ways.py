@@ -113,7 +113,7 @@ SHORT_WAYS = (
         "zray/client/gets.py",
         "if early is not None and len(keys) > _EARLY:",
         "if False:",
-        "tests/cluster/test_gets.py::"
+        "tests/cluster/test_many_values.py::"
         "test_the_first_of_many_values_are_read_while_the_last_is_being_made",
     ),
     Fault(

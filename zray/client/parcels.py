@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.protocol import outcome
-from zray.protocol.limits import INLINE_BYTES_MAX
+from zray.protocol.limits import BATCH_BYTES_MAX, INLINE_BYTES_MAX
 from zray.refs import ObjectRef
 from zray.serialization import blob
 from zray.signals.steps import at_once
@@ -36,9 +36,9 @@ that size (zray/client/extents.py)."""
 _USUAL_BYTES = 4 * INLINE_BYTES_MAX
 """Who usually has more than this for a flush makes a stream of calls."""
 _VALUES = (outcome.PICKLE, outcome.BLOB)
-_VALUES_OF_TASKS_BYTES, _VALUES_OF_CALLS_BYTES = _USUAL_BYTES, 1 << 20
+_VALUES_OF_TASKS_BYTES, _VALUES_OF_CALLS_BYTES = BATCH_BYTES_MAX * 3 // 4, 1 << 20
 """Fewer values of refs at a time, as in the steps of a parameter server, are quicker in messages
-that pass the node by."""
+that pass the node by. Tasks leave when their batch is full, so theirs is less than one."""
 _RESTS = 1000
 """Calls after a message from another node: where those work for us, each of them would fetch the
 whole parcel for its share of the calls, which takes twice as long as messages."""
