@@ -43,7 +43,6 @@ _LOOK_MAX = 16
 """So many messages are read for who awaits one: its loop has other work, too."""
 _FEW, _EARLY = 8, 64
 """From so many values on C code looks at them together; so many are read while others are made."""
-_INLINE = frozenset((outcome.PICKLE, outcome.BLOB))
 _kind_of = itemgetter(0)
 _loads = pickle.loads
 _sessions = itertools.count()
@@ -227,7 +226,7 @@ class Gets(Client):
         """Return values that have come in messages; None: one has not, or is an error."""
         outcomes = list(map(self.results.get, keys, itertools.repeat(outcome.ELSEWHERE_OUTCOME)))
         kinds = set(map(_kind_of, outcomes))
-        if not kinds <= _INLINE:
+        if not kinds <= outcome.VALUES:
             return None
         decode = blob.decode if outcome.BLOB in kinds else _loads
         try:

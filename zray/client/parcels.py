@@ -35,7 +35,6 @@ round, and is warm. For a larger one the client would have to wait: the node len
 that size (zray/client/extents.py)."""
 _USUAL_BYTES = 4 * INLINE_BYTES_MAX
 """Who usually has more than this for a flush makes a stream of calls."""
-_VALUES = (outcome.PICKLE, outcome.BLOB)
 _VALUES_OF_TASKS_BYTES, _VALUES_OF_CALLS_BYTES = BATCH_BYTES_MAX * 3 // 4, 1 << 20
 """Fewer values of refs at a time, as in the steps of a parameter server, are quicker in messages
 that pass the node by. Tasks leave when their batch is full, so theirs is less than one."""
@@ -138,7 +137,7 @@ class Parcels:
         if route is not None and route.is_journaled:
             return None  # Its journal has the value then, and can be replayed without this node.
         after_bytes = _VALUES_OF_CALLS_BYTES if actor else _VALUES_OF_TASKS_BYTES
-        is_worth_it = nbytes > PART_BYTES_MIN and found[0] in _VALUES
+        is_worth_it = nbytes > PART_BYTES_MIN and found[0] in outcome.VALUES
         if not (is_worth_it and self.takes(nbytes, after_bytes=after_bytes)):
             return None
         if self.open is None or self.open.used + nbytes > len(self.open.view):

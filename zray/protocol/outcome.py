@@ -23,6 +23,8 @@ ELSEWHERE = 0x06
 IN_PLACE = 0x07
 NAMED = 0x08
 """Arguments alone: see task_names.py."""
+VALUES = frozenset((PICKLE, BLOB))
+"""Outcomes that are the value itself, and lie in no store."""
 
 _ERROR, _STORED = bytes([ERROR]), bytes([STORED])
 _HOLDING, _ARGUMENTS = bytes([HOLDING]), bytes([ARGUMENTS])

@@ -35,8 +35,6 @@ Key = int | bytes
 
 _REGISTERED = (outcome.STORED, outcome.HOLDING, outcome.ELSEWHERE)
 """Outcomes of what the node keeps for its owner."""
-_VALUES = frozenset((outcome.PICKLE, outcome.BLOB))
-"""Outcomes that lie here alone."""
 _ABSENT = outcome.ELSEWHERE_OUTCOME
 _tag_of = itemgetter(0)
 _FEW, _TOGETHER = 16, 256
@@ -159,7 +157,7 @@ class References:
             nth: which of the references in one value it is.
         """
         found = self.results.get(key)
-        if found is None or found[0] not in _VALUES:
+        if found is None or found[0] not in outcome.VALUES:
             return None
         is_first = nth <= ALONG_FIRST_REFS_MAX and not self.is_shared(key)
         return found if is_first or len(found) <= ALONG_BYTES_MAX else None
@@ -266,7 +264,7 @@ class References:
             self.extra.keys().isdisjoint(keys)
             and self.units.keys().isdisjoint(keys)
             and self.registered.isdisjoint(keys)
-            and _VALUES.issuperset(map(_tag_of, map(results.get, keys, repeat(_ABSENT))))
+            and outcome.VALUES.issuperset(map(_tag_of, map(results.get, keys, repeat(_ABSENT))))
         ):
             return False
         run_all(map(results.pop, map(called, repeat(garbage.popleft, len(keys)))))
@@ -361,7 +359,7 @@ class References:
         """
         if (
             isinstance(key, int)
-            and self.results[key][0] in _VALUES
+            and self.results[key][0] in outcome.VALUES
             and not self.is_shared(key)
             and task_number_of(key) > self._made_twice
         ):
@@ -370,7 +368,11 @@ class References:
 
     def is_at_node(self, key: Key) -> bool:
         """Whether this node has the value that lies here, and tells it whoever takes a hold."""
-        if not self.trusts_node or key not in self.units or self.results[key][0] not in _VALUES:
+        if (
+            not self.trusts_node
+            or key not in self.units
+            or self.results[key][0] not in outcome.VALUES
+        ):
             return False
         if isinstance(key, bytes):
             return node_of(key) == self.node
