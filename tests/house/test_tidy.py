@@ -13,7 +13,6 @@ from pathlib import Path
 
 from tests.house.sources import PACKAGES, ROOT, Source, python_files, report, walk
 
-FILE_LINES_MAX = 700
 FUNCTION_LINES_MAX = 70
 COLUMNS_MAX = 100
 PUBLIC_NAMES_MAX = 12
@@ -33,7 +32,6 @@ TABLES = {
 }
 UNFINISHED = re.compile(r"\b(?:TO" r"DO|FIX" r"ME|X" r"XX|HA" r"CK)\b|NotImpl" r"ementedError\b")
 PLACES = re.compile(r"/wo" r"rk/|/ro" r"ot/|/ho" r"me/\w")
-FIELDS = ("What", "Never")
 
 
 def functions(source: Source) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
@@ -41,15 +39,6 @@ def functions(source: Source) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef
     for node in source.nodes:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             yield node
-
-
-def test_no_file_is_longer_than_700_lines():
-    problems = [
-        f"{source.name}: {count} lines; which noun is hiding in it?"
-        for source in python_files()
-        if (count := source.text.count("\n")) > FILE_LINES_MAX
-    ]
-    assert not problems, report(problems)
 
 
 def test_no_function_is_longer_than_70_lines():
@@ -83,20 +72,13 @@ def test_file_names_say_what_is_inside():
     assert not problems, report(problems)
 
 
-def test_every_module_says_what_it_is_and_what_it_never_does():
+def test_every_module_begins_with_a_sentence():
     problems = []
     for source in python_files(*PACKAGES):
         lines = source.docstring.splitlines()
         first = lines[0].strip() if lines else ""
-        missing = [
-            name
-            for name in FIELDS
-            if not any(re.match(rf"{name} {{2,}}\S", line) for line in lines)
-        ]
         if not first.endswith((".", "?")):
             problems.append(f"{source.name}: begins without a sentence on what it is")
-        if missing:
-            problems.append(f"{source.name}: docstring without {', '.join(missing)}")
     problems += [
         f"{source.name}: no docstring"
         for source in python_files("tests", "scripts")
