@@ -150,7 +150,6 @@ class TaskRunner:
             running.name = work.name_of(low)
         if work.cancelled is None:
             found = self.calls.run_one(running, task_class, calls[low])
-            self.values.in_place.end()
         else:
             found = self.calls.cancelled(running.name, work.client, work.first + low)
         is_special = found[0] != _PICKLE and found[0] != _BLOB

@@ -33,7 +33,6 @@ from zray.serialization.own_values import PLAIN, pickled_value
 from zray.serialization.small_arrays import Alike
 from zray.session.references import Key
 
-from .in_place import InPlace
 from .kept_arguments import KeptArguments, kept_arguments
 from .map_items import MapItems, share_parts
 from .work import TaskRange
@@ -92,7 +91,6 @@ class Values:
         self._calls = CallReader()
         self._alike = Alike()
         """What calls with a small array have in common with the last one."""
-        self.in_place = InPlace(runtime)
         self._parcel: OpenParcel | None = None
         """One of those that are kept, from which the last calls have had their arguments."""
         self.kept: dict[bytes, bool] = {}
@@ -163,8 +161,6 @@ class Values:
             return value
         if data[0] == outcome.NAMED:
             return self._load(outcome.without_name(data), writable)
-        if data[0] == outcome.IN_PLACE:
-            return self.in_place.read(data, writable=writable)
         if data[0] != outcome.ARGUMENTS:
             return blob.decode(data, writable=writable)
         parcel = self._parcel
@@ -513,8 +509,6 @@ class Values:
                 for ref in encoded.refs:
                     runtime.session.references.share(ref.key)
                     held.append(ref.id)
-        if self.in_place.room_bytes >= encoded.nbytes > INLINE_BYTES_MAX and not encoded.refs:
-            return self.in_place.write(encoded)
         identity, work = object_id(client, number), self.work
         # Who had submitted a task that runs once more gives up nothing of what it makes now.
         holder = node_of(client) if work is not None and work.again else client

@@ -23,7 +23,6 @@ Never   starts a node, or imports one.
     questions.py     requests to the node, and their answers
     objects.py       values of this process: inline bytes, or extents of shared memory
     extents.py       which shared memory this process may write to
-    in_place.py      large arguments that a leased worker reads where they were written
     cycles.py        garbage that keeps some of it
     execution.py     one run of user code in a worker
     origins.py       what was made of what, for the lineage

@@ -32,7 +32,7 @@ _dumps = pickle.dumps
 class Arguments:
     """Arguments as bytes, the refs they need filled in, and what must stay alive."""
 
-    __slots__ = ("blob", "inside", "keep", "place", "slots")
+    __slots__ = ("blob", "inside", "keep", "slots")
 
     def __init__(self, data: bytes, slots: Slots | None, keep: list[Any] | None) -> None:
         self.blob = data
@@ -40,8 +40,6 @@ class Arguments:
         self.keep = keep
         self.inside: Sequence[ObjectRef[Any]] = ()
         """Refs that are part of a value: what runs gets them as they are."""
-        self.place: tuple[int, int, int] | None = None
-        """The extent that they were written to, its bytes and theirs, while they are no object."""
 
     @property
     def refs(self) -> tuple[Key, ...]:
@@ -49,16 +47,13 @@ class Arguments:
         return (*(self.slots or ()), *(ref.key for ref in self.inside))
 
 
-def arguments_of(
-    parcels: Parcels, args: tuple[Any, ...], kwargs: dict[str, Any], *, in_place: bool = False
-) -> Arguments:
+def arguments_of(parcels: Parcels, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
     """Encode arguments.
 
     Args:
         parcels: where those of middle size go.
         args: positional ones.
         kwargs: the others.
-        in_place: whether large ones may have a place instead of being an object: see in_place.py.
     """
     runtime = parcels.runtime
     if len(args) == 1 and not kwargs:
@@ -73,9 +68,9 @@ def arguments_of(
             # As encode_call() does, for two thirds.
             own = pickled_call(only) if type(only).__module__ == "__main__" else None
             if own is None:
-                return _packed(parcels, encode_call(args, kwargs), None, None, in_place)
+                return _packed(parcels, encode_call(args, kwargs), None, None)
             if len(own) > PART_BYTES_MIN:
-                return arguments_in(parcels, own, in_place=in_place)
+                return arguments_in(parcels, own)
             return Arguments(own, None, None)
     slots: Slots | None = None
     keep: list[Any] | None = None
@@ -134,9 +129,9 @@ def with_shared(runtime: Gets, args: tuple[Any, ...], shared: SharedArguments) -
     return shared.with_others(data, runtime.results) if len(data) <= PART_BYTES_MIN else None
 
 
-def arguments_in(parcels: Parcels, data: bytes, *, in_place: bool = False) -> Arguments:
+def arguments_in(parcels: Parcels, data: bytes) -> Arguments:
     """Return plain arguments that are pickled already, as arguments_of() does."""
-    return _packed(parcels, blob.Encoded(data, (), (), len(data)), None, None, in_place)
+    return _packed(parcels, blob.Encoded(data, (), (), len(data)), None, None)
 
 
 def _packed(
@@ -144,7 +139,6 @@ def _packed(
     encoded: blob.Encoded,
     slots: Slots | None,
     keep: list[Any] | None,
-    in_place: bool = False,
 ) -> Arguments:
     """Write arguments to where they go with such a size."""
     runtime, nbytes = parcels.runtime, encoded.nbytes
@@ -158,9 +152,6 @@ def _packed(
         packed = Arguments(data, slots, [*keep, holder] if keep else [holder])
     elif nbytes <= INLINE_BYTES_MAX:
         packed = Arguments(blob.to_bytes(encoded), slots, keep)
-    elif in_place and not keep:
-        packed = Arguments(b"", None, None)
-        packed.place = (*runtime.objects.write(encoded), nbytes)
     else:
         packed = in_shared_memory(runtime, encoded, slots, keep)
     if encoded.refs:

@@ -14,13 +14,11 @@ from functools import partial
 from typing import Any
 
 from zray import errors
-from zray.client import in_place
 from zray.client.arguments import (
     Arguments,
     arguments_in,
     arguments_of,
     in_shared_memory,
-    with_object,
     with_shared,
 )
 from zray.client.connection import Client
@@ -106,7 +104,6 @@ class Runtime(Gets):
         if role == "driver" or not self.welcome["in_cluster"]:
             self.session.references.store_private = self.objects.store
             self.session.references.trusts_node = True
-        in_place.connect(self)
         self._left = self.session.references.unheard.left
         self.unsent += (self.abandoned_batches, self.abandoned_streams, self._left)
         self.session.tasks.split_values = item_of
@@ -207,7 +204,7 @@ class Runtime(Gets):
             else:
                 data = _dumps([args, kwargs] if kwargs else args, 5)
                 if len(data) > PART_BYTES_MIN:
-                    packed = arguments_in(self.parcels, data, in_place=self.waits_for_each)
+                    packed = arguments_in(self.parcels, data)
                 elif head:
                     data = head + data
             if packed is None:
@@ -225,13 +222,7 @@ class Runtime(Gets):
                         lock.release()
                     self.submitted()
                     return number
-                packed = arguments_of(self.parcels, args, kwargs, in_place=self.waits_for_each)
-            if packed.place is not None:
-                number = 0 if streaming or head else in_place.submit(self, task_class, packed.place)
-                if number:
-                    self.submitted()
-                    return number
-                packed = with_object(self, packed.place)
+                packed = arguments_of(self.parcels, args, kwargs)
             if packed.inside:
                 packed.blob = self._naming(packed.inside, packed.blob)
             if head:

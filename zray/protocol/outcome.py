@@ -20,7 +20,6 @@ STORED = 0x03
 HOLDING = 0x04
 ARGUMENTS = 0x05
 ELSEWHERE = 0x06
-IN_PLACE = 0x07
 NAMED = 0x08
 """Arguments alone: see task_names.py."""
 VALUES = frozenset((PICKLE, BLOB))
@@ -28,7 +27,7 @@ VALUES = frozenset((PICKLE, BLOB))
 
 _ERROR, _STORED = bytes([ERROR]), bytes([STORED])
 _HOLDING, _ARGUMENTS = bytes([HOLDING]), bytes([ARGUMENTS])
-_IN_PLACE, _NAMED = bytes([IN_PLACE]), bytes([NAMED])
+_NAMED = bytes([NAMED])
 _WRITTEN_MAX = 2
 _SHORT, _SHORT_BYTES_MAX = bytes([ARGUMENTS, 0x92, 0xC4]), 255
 """How arguments() begins where its blob is short: msgpack's list of two, and bytes."""
@@ -71,30 +70,6 @@ def stored_location(outcome: bytes) -> tuple[int, int]:
     """Return (offset, nbytes) of a STORED outcome."""
     offset, nbytes = unpackb(outcome[1:])
     return offset, nbytes
-
-
-def in_place(offset: int, nbytes: int, room_offset: int, room_bytes: int) -> bytes:
-    """Arguments that lie in the memory of who calls a leased worker, and room for the result."""
-    packed: bytes = packb((offset, nbytes, room_offset, room_bytes))
-    return _IN_PLACE + packed
-
-
-def places(arguments: bytes) -> tuple[int, int, int, int]:
-    """Return what in_place() was given."""
-    offset, nbytes, room_offset, room_bytes = unpackb(arguments[1:])
-    return offset, nbytes, room_offset, room_bytes
-
-
-def written(nbytes: int) -> bytes:
-    """Outcome that lies in the room which its caller has offered."""
-    packed: bytes = packb(nbytes)
-    return _IN_PLACE + packed
-
-
-def result_bytes(outcome: bytes) -> int:
-    """Return what written() was given."""
-    nbytes: int = unpackb(outcome[1:])
-    return nbytes
 
 
 def holding(contained: list[bytes], outcome: bytes) -> bytes:

@@ -4,7 +4,7 @@ What    Pure machines that share one Outbox and one table of outcomes:
         outbox.py (what is to be sent), references.py (who in this process refers to what),
         tasks.py (submitted, sent again), held.py (what waits for its arguments),
         batches.py (in which tasks travel), leases.py (workers that are called directly),
-        in_place.py (and work in their caller's memory), rounds.py (and share a round of tasks),
+        rounds.py (and share a round of tasks),
         ready_tasks.py (those whose arguments have come),
         lingering.py (those that wait a moment for the refs inside of theirs),
         actors.py (calls in order, incarnations), routes.py (what is known of one actor),

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from zray.protocol import outcome, task_names
+from zray.protocol import task_names
 from zray.protocol.ids import ObjectId, ProcessId
 from zray.protocol.limits import (
     BATCH_TASKS,
@@ -25,9 +25,6 @@ _SURELY_LONG_US = 20_000
 """For less a worker may have had to wait for its CPU: that says little of the next task."""
 _QUICK_US = 2 * WORKER_BACKLOG_US / BATCH_TASKS_MAX
 """The largest batch of such tasks leaves the node in a range or two."""
-
-Extent = tuple[int, int]
-"""Where it begins, and its bytes."""
 
 
 class TaskClass:
@@ -45,7 +42,6 @@ class TaskClass:
         "open_first",
         "open_inputs",
         "open_keep",
-        "result_bytes",
         "returns",
         "shape",
         "spec",
@@ -81,8 +77,6 @@ class TaskClass:
         self.open_inputs: Sequence[ObjectId] = ()
         """Of the open batch: see TaskBatch.inputs."""
         self.keep: object = None
-        self.result_bytes = 0
-        """Of the last large result of a task that found its arguments in place (in_place.py)."""
 
     def name_in(self, arguments: bytes) -> str:
         """Return the name of the task that has these arguments."""
@@ -96,28 +90,6 @@ class TaskClass:
         self.together = BATCH_TASKS_MAX if self.each_us < _QUICK_US else BATCH_TASKS
 
 
-class InPlaceCall:
-    """What a call has of its caller's memory.
-
-    Args:
-        arguments: the extent that they lie in.
-        nbytes: how many they are.
-        room: an extent for the result.
-    """
-
-    __slots__ = ("arguments", "holder", "nbytes", "packed", "room")
-
-    def __init__(self, arguments: Extent, nbytes: int, room: Extent | None) -> None:
-        self.packed = outcome.in_place(arguments[0], nbytes, *(room or (0, 0)))
-        """What the worker gets in their place."""
-        self.arguments = [arguments]
-        """Empty when it is given back, as the next one."""
-        self.room = [] if room is None else [room]
-        self.nbytes = nbytes
-        self.holder: Any = None
-        """The reference that keeps the arguments since they are an object."""
-
-
 class TaskBatch:
     """Submitted tasks with consecutive numbers."""
 
@@ -126,7 +98,6 @@ class TaskBatch:
         "count",
         "done",
         "first",
-        "in_place",
         "inputs",
         "keep",
         "mode",
@@ -167,8 +138,6 @@ class TaskBatch:
         self.watched: set[int] = set()
         """Map only: items that somebody looked at, so they are objects of their own."""
         self.abandoned = False
-        self.in_place: InPlaceCall | None = None
-        """Where the memory of this process is lent to the leased worker that runs it."""
 
     def name_of(self, number: int) -> str:
         """Return the name of one of its tasks."""

@@ -20,7 +20,6 @@ from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORTH_A_WORKE
 from zray.protocol.packing import pack_bytes, packb
 
 from .batches import MODE_CALLS, MODE_MAP, TaskBatch, TaskClass
-from .in_place import InPlaceCalls
 from .leases import Leases
 from .outbox import Outbox
 from .ready_tasks import HeldNumbers, ReadyTasks
@@ -54,7 +53,6 @@ class Tasks:
             failed=self.failed,
         )
         self.rounds = Rounds(self.leases)
-        self.in_place = InPlaceCalls(self)
         self.split_values: Callable[[bytes, int], bytes] = lambda values, _item: values
         """Set by the shell: pick one item out of a pickled list, as an outcome."""
 
@@ -329,8 +327,6 @@ class Tasks:
         then: Sequence[Callable[[], object]] = (),
     ) -> None:
         """Send items to the node, for the time that says how often they were sent before."""
-        if batch.in_place is not None:
-            self.in_place.give_up(batch, batch.in_place)
         retries = batch.task_class.max_retries
         left = retries if retries < 0 else max(0, retries - times)
         row: list[Any] = [batch.task_class.number, batch.first, batch.count, low, high, batch.mode]
@@ -384,10 +380,6 @@ class Tasks:
                 self.results_arrived(
                     first, low + item, 1, outcomes[item * returns : (item + 1) * returns], special
                 )
-            return
-        if batch.in_place is not None:
-            self.in_place.arrived(batch, batch.in_place, outcomes[0])
-            self._mark(batch, low, count)
             return
         number = first + low
         numbers: Sequence[int] = range(number, number + count)
@@ -458,8 +450,6 @@ class Tasks:
         if self.cancelled:
             for number in range(batch.first, batch.first + batch.count):
                 self.cancelled.pop(number, None)
-        if batch.in_place is not None:
-            self.in_place.over(batch.in_place)
         batch.keep = []
         batch.payload = b""
         del self.batches[batch.first]

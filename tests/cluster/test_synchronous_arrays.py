@@ -1,8 +1,7 @@
 """Large arguments and results of tasks that a program waits for one by one.
 
-What    Driver and worker use the same memory again and again: what the task or the program has kept
-        of it does not change, and the death of either loses nothing.
-Never   looks at which memory that is: tests/zray/session/test_in_place.py does.
+Driver and worker reuse the same extents. An array that either has kept does not change, and the
+death of either loses nothing.
 """
 
 import os
