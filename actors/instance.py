@@ -19,6 +19,7 @@ from zray import errors
 from zray.actor import ActorExit
 from zray.client.execution import Execution, Place
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
+from zray.protocol.specs import ActorSpec, MethodSpec
 from zray.remote_function import with_dynamic_returns, with_one_value
 
 from .work import ActorCall, ActorStart, group_of
@@ -143,7 +144,7 @@ class Instance:
     )
 
     def __init__(self, start: ActorStart) -> None:
-        details = start.details
+        details: ActorSpec = start.details
         self.actor = start.actor
         self.incarnation = start.incarnation
         self.details = details
@@ -265,7 +266,7 @@ class Instance:
         elif overrides.get("only", options and options.num_returns == 1):
             function = with_one_value(function)
         spec = self.details["methods"].get(name)
-        retries = overrides.get("retries", spec[1] if spec else 0)
+        retries = overrides.get("retries", MethodSpec(*spec).max_retries if spec else 0)
         return Method(
             function,
             label,

@@ -19,6 +19,7 @@ from zray.client.runtime import Runtime
 from zray.protocol import messages, outcome
 from zray.protocol.ids import number_of, object_id, return_number, task_number_of
 from zray.protocol.packing import packb, unpackb
+from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef, restore
 from zray.serialization.exceptions import decode_exception
 from zray.session.batches import MODE_CALLS, TaskClass
@@ -94,7 +95,7 @@ class Unfinished:
             arguments = unpackb(batch.payload)[number - batch.first]
         if task_class.max_retries == 0:
             return None
-        details = [task_class.spec, task_class.shape, task_class.max_retries]
+        details = [task_class.spec]
         kept = [kept, task_class.keep]
         return [task_class.returns, _TASK, details, arguments, slots, kept]
 
@@ -151,17 +152,12 @@ class Unfinished:
     def _submit(
         self, details: list[Any], returns: int, arguments: bytes, slots: Any, held: list[Any]
     ) -> int:
-        spec, shape, max_retries = details
+        spec, *_derived = details  # Older releases also stored what follows from the spec.
         packed = packb(details)
         session = self._session
         task_class = self._classes.get(packed)
         if task_class is None:
-            task_class = self._classes[packed] = session.tasks.declare(
-                spec,
-                shape=tuple(map(tuple, shape)),
-                returns=returns,
-                max_retries=max_retries,
-            )
+            task_class = self._classes[packed] = session.tasks.declare(TaskSpec(*spec))
         if not slots:
             return session.tasks.submit(task_class, arguments, held)
         number = session.tasks.take_numbers()

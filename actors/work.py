@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import threading
 from collections import deque
+from collections.abc import Sequence
 from typing import Any
 
 from zray.client.execution import Place
-from zray.protocol.task_names import calls_in, has_names, name_at
+from zray.protocol.specs import TaskSpec
+from zray.protocol.task_names import calls_in, name_at
 
 _LOOKS = 8
 
@@ -51,29 +53,30 @@ class TaskClass:
         "writable",
     )
 
-    def __init__(self, spec: list[Any], number: int = 0) -> None:
+    def __init__(self, row: Sequence[Any], number: int = 0) -> None:
+        spec = TaskSpec(*row)
         self.number = number
         """Of its client."""
-        self.function_id: bytes = spec[0]
-        self.name: str = spec[1]
-        self.resources: dict[str, int] = spec[2]
-        self.returns: int = spec[3]
-        self.runs_once: bool = spec[4] == 0
+        self.function_id = spec.function_id
+        self.name = spec.name
+        self.resources = spec.resources
+        self.returns = spec.returns
+        self.runs_once = spec.max_retries == 0
         """None of its tasks may begin twice."""
-        self.speculates = len(spec) > 11 and spec[11] is True
+        self.speculates = spec.speculate
         """Others may run the same task: of two runs only one has an outcome."""
         self.runs_singly = self.runs_once or self.speculates
         """Each item of a map as if it had been sent alone."""
-        self.retries: int = spec[4]
-        self.retry_types: bytes | tuple[type[BaseException], ...] | None = spec[5]
-        self.backlog: int = spec[6]
-        self.group = group_of(spec[9] if len(spec) > 9 else None)
+        self.retries = spec.max_retries
+        self.retry_types: bytes | tuple[type[BaseException], ...] | None = spec.retry_types
+        self.backlog = spec.generator_backlog
+        self.group = group_of(spec.where)
         self.captured = captured(self.group)
-        self.writable = len(spec) > 10 and spec[10] is True
+        self.writable = spec.writable
         """Whether arrays among the arguments are copied at once."""
-        self.looks_left = _LOOKS if len(spec) > 12 and type(spec[12]) is list and spec[12] else 0
+        self.looks_left = _LOOKS if spec.auto_resources else 0
         """What it uses is to be learnt: so many runs of it are measured, however quick."""
-        self.has_names = has_names(spec)
+        self.has_names = spec.has_task_names
         """Each of its tasks has a name of its own."""
         self.function: Any = None
         self.place: Place | None = None

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.protocol import link_messages, messages
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, node_of
+from zray.protocol.specs import ActorSpec, TaskSpec
 
 from . import lost_objects
 from .commands import cancel
@@ -94,9 +95,9 @@ def _journaled(
 # -- code ------------------------------------------------------------------------------------------
 
 
-def _declare_class(node: NodeParts, process: Process, class_number: int, spec: list[Any]) -> None:
-    job = node.job_of(process)
-    spec[7] = {**spec[7], JOB_VARIABLE: job}
+def _declare_class(node: NodeParts, process: Process, class_number: int, row: list[Any]) -> None:
+    job, spec = node.job_of(process), TaskSpec(*row)
+    spec = spec._replace(env_vars={**spec.env_vars, JOB_VARIABLE: job})
     node.catalog.class_declared(job, process.identity, class_number, spec)
     node.scheduler.declare(process.identity, class_number, spec)
 
@@ -253,7 +254,7 @@ def _create_actor(
     process: Process,
     identity: ActorId,
     class_id: bytes,
-    details: dict[str, Any],
+    details: ActorSpec,
     arguments: bytes | None,
 ) -> None:
     if details["isolation"] == "service" and process.role != "driver":
@@ -289,7 +290,7 @@ def _create_actor(
     node.shared_tables.register_actor(identity, class_id, job, details, registered)
 
 
-def _is_wanted(node: NodeParts, identity: ActorId, details: dict[str, Any]) -> bool:
+def _is_wanted(node: NodeParts, identity: ActorId, details: ActorSpec) -> bool:
     """Whether its creator and its job still want it, now that its name is registered."""
     if identity not in node.objects.entries:
         return False  # Its creator was interrupted, or has died.
@@ -298,7 +299,7 @@ def _is_wanted(node: NodeParts, identity: ActorId, details: dict[str, Any]) -> b
     return bool(details["detached"]) or not is_own or driver in node.processes.drivers
 
 
-def _name_taken(details: dict[str, Any]) -> errors.NameTakenError:
+def _name_taken(details: ActorSpec) -> errors.NameTakenError:
     return errors.NameTakenError(
         f"an actor named {details['name']!r} lives in namespace {details['namespace']!r}:"
         " choose another name, pass get_if_exists=True, or zray.kill() it first"

@@ -116,9 +116,7 @@ def _run(node: NodeParts, command: scheduling.Run) -> None:
     process = node.post.process_of(command.worker)
     if process is not None:
         process.acquainted.add(task_class.client)
-    client = node.processes.by_id.get(task_class.client)
-    endpoint = client.details["endpoint"] if client is not None else ""
-    spec = [*task_class.spec, endpoint] if command.introduce else None
+    spec = task_class.spec if command.introduce else None
     node.post.send(
         command.worker,
         messages.RUN,
@@ -137,7 +135,7 @@ def _run(node: NodeParts, command: scheduling.Run) -> None:
     if command.introduce:
         worker = node.workers.by_process.get(command.worker)
         if worker is not None:
-            worker.label = task_class.spec[1]  # Its name, also where this is a second run.
+            worker.label = task_class.spec.name  # Its name, also where this is a second run.
 
 
 def _look(node: NodeParts, command: scheduling.Look) -> None:

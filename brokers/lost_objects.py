@@ -149,7 +149,7 @@ def made_by_lease(
         or task_of(identity) in node.objects.reconstruction.origins
     ):
         return
-    first, retries = task_number_of(number_of(identity)), task_class.spec[4]
+    first, retries = task_number_of(number_of(identity)), task_class.spec.max_retries
     job = job_of(task_class.shape.env)
     row = [class_number, first, 1, 0, 1, 0, retries]
     work = Range(task_class, first, 1, 0, 1, 0, arguments, retries)
@@ -174,7 +174,7 @@ def run_again(node: NodeParts, command: RunAgain) -> None:
     _kind, _client, row, payload = msgpack.unpackb(packed)
     _class, _first, count, _low, _high, mode, _retries = row[:7]
     mode += 2 * command.returns
-    retries = task_class.spec[4]
+    retries = task_class.spec.max_retries
     work = Range(task_class, first, count, command.low, command.high, mode, payload, retries)
     work.record = batch.position
     if not node.scheduler.places.could_run(work.shape):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from tests.outbox import sent
+from zray.protocol.specs import TaskSpec
 from zray.session.batches import TaskBatch, TaskClass
 from zray.session.outbox import Outbox
 from zray.session.references import Key, References
@@ -32,7 +33,7 @@ class Client:
 
     def declare(self, *, retries: int, returns: int = 1) -> TaskClass:
         spec = [b"f", "f", {}, returns, retries, None, 0, {}, 0]
-        return self.tasks.declare(spec, shape=(), returns=returns, max_retries=retries)
+        return self.tasks.declare(TaskSpec(*spec))
 
     def submit(self, count: int = 1, task_class: TaskClass | None = None) -> TaskBatch:
         """Submit tasks in one batch."""

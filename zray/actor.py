@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from types import FunctionType, GenericAlias, SimpleNamespace
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -26,6 +26,7 @@ from zray.protocol import messages
 from zray.protocol.limits import OPTION_BYTES_MAX
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.sizes import check_size
+from zray.protocol.specs import ActorSpec, MethodSpec
 from zray.refs import ObjectRef, restore
 from zray.remote_function import (
     CalledWithOptions,
@@ -80,11 +81,11 @@ class ClassFacts:
                 parameters_of(cls, name),
             )
 
-    def method_specs(self, options: ActorOptions) -> dict[str, list[Any]]:
-        """Return [returns, retries, group, parameters] by method, as handles carry them."""
+    def method_specs(self, options: ActorOptions) -> dict[str, MethodSpec]:
+        """Return the spec of each method."""
         return {
-            name: [returns, options.max_task_retries if retries is None else retries, *rest]
-            for name, (returns, retries, *rest) in self.methods.items()
+            name: MethodSpec(returns, options.max_task_retries if own is None else own, *rest)
+            for name, (returns, own, *rest) in self.methods.items()
         }
 
 
@@ -109,7 +110,7 @@ class ActorClass(CalledWithOptions):
                 option="recovery",
             )
         self._variants: dict[Any, ActorClass] = {}
-        self._details: dict[str, Any] = {}
+        self._details: ActorSpec
         self._runtime: Runtime | None = None
         self._group: list[Any] | None = None
         """What the runtime captured for its placement group when this was prepared."""
@@ -244,7 +245,7 @@ class ActorClass(CalledWithOptions):
         if details["resources"] and runtime.session.tasks.open:
             runtime.flush()  # These tasks come first: it keeps what they may need.
         ref, route = runtime.create_actor(class_id, details, args, kwargs, keep=refs)
-        route.is_journaled = details["recovery"] in JOURNALED
+        route.is_journaled = details.get("recovery") in JOURNALED
         route.has_order = _has_order(details)
         return ActorHandle(runtime, ref, self.__name__, details["methods"], route)
 
@@ -349,8 +350,8 @@ def actor_class(cls: type[Actor], options: ActorOptions | None = None) -> ActorC
     return made
 
 
-_SYSTEM_METHODS: dict[str, list[Any]] = {
-    name: [1, 0, ""] for name in ("__ray_ready__", "__ray_call__", "__ray_terminate__")
+_SYSTEM_METHODS: dict[str, MethodSpec] = {
+    name: MethodSpec(1, 0, "") for name in ("__ray_ready__", "__ray_call__", "__ray_terminate__")
 }
 """Methods that every actor has: answer when __init__ is done, call a function with the instance,
 end in good order."""
@@ -507,7 +508,7 @@ class ActorHandle:
         runtime: Runtime,
         ref: ObjectRef[Any],
         class_name: str,
-        specs: Mapping[str, list[Any]],
+        specs: Mapping[str, Sequence[Any]],
         route: ActorRoute,
     ) -> None:
         self._runtime = runtime
@@ -578,7 +579,7 @@ class ActorHandle:
 def restore_handle(
     actor: bytes,
     class_name: str,
-    specs: dict[str, list[Any]],
+    specs: Mapping[str, Sequence[Any]],
     pending_calls_max: int,
     data_only: bool = False,
     is_journaled: bool = False,
@@ -660,7 +661,7 @@ def _told_of(route: ActorRoute) -> tuple[bool, bool, bool]:
     return route.data_only, route.is_journaled, route.has_order
 
 
-def _has_order(details: Mapping[str, Any]) -> bool:
+def _has_order(details: ActorSpec) -> bool:
     """Whether an actor runs the calls of a caller in the order sent, at least in each group."""
     return not details.get("async") and details.get("concurrency", 1) == 1
 

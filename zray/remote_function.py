@@ -24,6 +24,7 @@ from zray.client.groups import check_request, where_of
 from zray.client.runtime import STREAMING, Runtime
 from zray.method_arguments import fitting
 from zray.options.table import TaskOptions
+from zray.protocol.specs import TaskSpec
 from zray.protocol.task_names import head_for
 from zray.refs import ObjectRef
 from zray.serialization import constants
@@ -383,37 +384,27 @@ class RemoteFunction(CalledWithOptions):
         where = where_of(options, runtime)
         check_request(runtime, where, resources, self._name)
         env_vars = variables_of(runtime, options.runtime_env, gpus=options.num_gpus)
-        spec = [
-            code.function_id,
-            self._name,
-            resources,
-            self._returns,
-            options.max_retries,
-            packed_retry_types(options.retry_exceptions),
-            options.generator_backlog,
-            env_vars,
-            options.calls_max,
-            where,
-            options.writable,
-            options.speculate,
-            options.learns,
-            *((True,) if self._has_names else ()),
-        ]
+        spec = TaskSpec(
+            function_id=code.function_id,
+            name=self._name,
+            resources=resources,
+            returns=self._returns,
+            max_retries=options.max_retries,
+            retry_types=packed_retry_types(options.retry_exceptions),
+            generator_backlog=options.generator_backlog,
+            env_vars=env_vars,
+            max_calls=options.calls_max,
+            where=where,
+            writable=options.writable,
+            speculate=options.speculate,
+            auto_resources=options.learns,
+            has_task_names=self._has_names,
+        )
         packed = packed_spec(spec)
         declared = code.classes.get(packed)
         if declared is None:
             with runtime.lock:
-                declared = runtime.session.tasks.declare(
-                    spec,
-                    shape=(
-                        *sorted(resources.items()),
-                        *sorted(env_vars.items()),
-                        ("", repr(where)),
-                        *((name, "auto") for name in options.learns),
-                    ),
-                    returns=self._returns,
-                    max_retries=options.max_retries,
-                )
+                declared = runtime.session.tasks.declare(spec)
                 declared.keep = code.refs
             code.classes[packed] = declared
         return declared

@@ -17,6 +17,7 @@ from typing import Any
 
 from zray.protocol import messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
+from zray.protocol.specs import ActorSpec
 from zray.records import define, frozen
 
 from ..capacity.placement import Where, read_where
@@ -136,7 +137,7 @@ class Actor:
         actor: ActorId,
         owner: ProcessId,
         class_id: bytes,
-        details: dict[str, Any],
+        details: ActorSpec,
         arguments: bytes | None,
     ) -> None:
         self.actor = actor
@@ -223,7 +224,7 @@ class Dispatcher:
         """The most recent dead actors."""
         self.claiming: set[ActorId] = set()
         """Dead actors whose names may still be taken."""
-        self._latest_details: dict[bytes, dict[str, Any]] = {}
+        self._latest_details: dict[bytes, ActorSpec] = {}
         self.fenced: dict[ProcessId, list[ActorId]] = {}
         """By worker out of reach: what starts again when that has certainly stopped."""
         self.doomed: dict[ProcessId, str] = {}
@@ -241,7 +242,7 @@ class Dispatcher:
         owner: ProcessId,
         identity: ActorId,
         class_id: bytes,
-        details: dict[str, Any],
+        details: ActorSpec,
         arguments: bytes | None,
     ) -> None:
         """CREATE_ACTOR: place it, or let it wait: for resources, or for its arguments (None)."""
@@ -251,7 +252,7 @@ class Dispatcher:
         if arguments is not None:
             self._seek_place(actor)
 
-    def _shared(self, class_id: bytes, details: dict[str, Any]) -> dict[str, Any]:
+    def _shared(self, class_id: bytes, details: ActorSpec) -> ActorSpec:
         """Return the details of the last actor of a class where they are equal: one for many."""
         latest = self._latest_details.setdefault(class_id, details)
         if latest == details:

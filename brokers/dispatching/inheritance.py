@@ -14,6 +14,7 @@ from typing import Any, Never
 
 from zray.protocol.ids import ActorId, NodeId, ProcessId
 from zray.protocol.link_messages import ACTOR_KEPT, ACTOR_OVER
+from zray.protocol.specs import ActorSpec
 
 from ..processes.jobs import JOB_VARIABLE
 from ..processes.outbox import Outbox
@@ -97,7 +98,7 @@ class Inheritance:
         identity: ActorId,
         owner: ProcessId,
         class_id: bytes,
-        details: dict[str, Any],
+        details: ActorSpec,
         arguments: bytes,
         *life: Any,
     ) -> Actor | None:

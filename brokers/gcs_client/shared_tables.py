@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 from zray.errors import GcsError
 from zray.protocol.ids import ActorId, ProcessId
+from zray.protocol.specs import ActorSpec
 
 from ..processes.loop import Loop
 from ..records.catalog import Catalog
@@ -36,14 +37,14 @@ class OwnActor(Protocol):
 
     actor: ActorId
     class_id: bytes
-    details: dict[str, Any]
+    details: ActorSpec
 
 
 class SharedTables(Protocol):
     """What is the same from every node that shares it."""
 
     def register_actor(
-        self, actor: ActorId, class_id: bytes, job: str, details: dict[str, Any], done: Done
+        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec, done: Done
     ) -> None:
         """Record a named actor of a job (in hex); `done` gets whether the name was free."""
         ...
@@ -128,7 +129,7 @@ class OwnTables:
         self._name_is_free = name_is_free
 
     def register_actor(
-        self, actor: ActorId, class_id: bytes, job: str, details: dict[str, Any], done: Done
+        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec, done: Done
     ) -> None:
         """Record a named actor of a job (in hex); `done` gets whether the name was free."""
 

@@ -16,6 +16,7 @@ from zray import errors
 from zray.protocol.ids import ActorId, NodeId, ProcessId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
+from zray.protocol.specs import ActorSpec
 from zray.records import define
 
 from ..gcs.commands import PAGE_LEN_MAX, Command
@@ -145,7 +146,7 @@ class GcsTables:
     # -- named actors ----------------------------------------------------------------------------
 
     def register_actor(
-        self, actor: ActorId, class_id: bytes, job: str, details: dict[str, Any], done: Done
+        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec, done: Done
     ) -> None:
         """Record a named actor of a job (in hex); `done` gets whether the name was free."""
         record = self._record(actor, class_id, job, details)
@@ -188,7 +189,7 @@ class GcsTables:
         register()
 
     def _record(
-        self, actor: ActorId, class_id: bytes, job: str, details: dict[str, Any]
+        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec
     ) -> dict[str, Any]:
         return {
             "actor_id": actor,
@@ -201,7 +202,7 @@ class GcsTables:
             "restarts_left": details["restarts"],
             "detached": details["detached"],
             "outlives_home": bool(details["detached"] or details.get("survives") == "node"),
-            "options": {name: details[name] for name in _SHOWN if name in details},
+            "options": {name: value for name, value in details.items() if name in _SHOWN},
         }
 
     def inherit_actor(self, actor: OwnActor) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 from zray.errors import RemoteProtocolError
 from zray.protocol.ids import OBJECT_ID_BYTES, PROCESS_ID_BYTES, number_of, object_id, owner_of
 from zray.protocol.packing import unpackb
+from zray.protocol.specs import TaskSpec
 from zray.protocol.taken_refs import refs_taken
 
 from ..disk.ledger import Ledger, unpack_blob
@@ -102,7 +103,7 @@ def _without_arguments(record: bytes) -> list[Any] | None:
         return None
     if kind == "class":
         number, spec = rest
-        return [kind, client, number, spec[1]]
+        return [kind, client, number, TaskSpec(*spec).name]
     if kind in ("tasks", "took"):
         row, kept = rest
         refs = kept if kind == "took" else refs_taken(row, kept)

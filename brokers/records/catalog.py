@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ import msgpack
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
 from zray.protocol.ids import object_id
 from zray.protocol.limits import EVENTS_BATCH_MAX, EVENTS_MAX, LINEAGE_BYTES_MAX
+from zray.protocol.specs import ActorSpec
 from zray.protocol.taken_refs import refs_taken
 
 from ..disk.engine import LmdbStore
@@ -180,10 +181,10 @@ class Catalog:
     # -- actors ----------------------------------------------------------------------------------
 
     def actor_created(
-        self, actor: bytes, class_id: bytes, job: str, details: dict[str, Any]
+        self, actor: bytes, class_id: bytes, job: str, details: ActorSpec
     ) -> bytes | None:
         """Record an actor of a job (in hex); returns who has its name already, else None."""
-        record = {
+        record: dict[str, Any] = {
             "actor_id": actor,
             "class_id": class_id,
             "job_id": bytes.fromhex(job),
@@ -335,7 +336,7 @@ class Catalog:
 
     # -- lineage and events ------------------------------------------------------------------------
 
-    def class_declared(self, job: str, client: bytes, number: int, spec: list[Any]) -> None:
+    def class_declared(self, job: str, client: bytes, number: int, spec: Sequence[Any]) -> None:
         """Append what a client calls by a number: its batches after it say no more than that."""
         self._remember(job, [msgpack.packb(("class", client, number, spec))])
 

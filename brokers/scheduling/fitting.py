@@ -37,8 +37,8 @@ class Fitting:
 
     def declared(self, task_class: TaskClass) -> None:
         """A client has such a function."""
-        name, learns = task_class.spec[1], task_class.learns
-        self.uses.asks(name, task_class.spec[2], learns, is_class=False)
+        name, learns = task_class.name, task_class.learns
+        self.uses.asks(name, task_class.spec.resources, learns, is_class=False)
         if learns:
             self._learning.setdefault(name, []).append(task_class)
             task_class.shape = self._shape_of(task_class)
@@ -56,7 +56,7 @@ class Fitting:
         None: it was over too soon to be looked at, or to take much memory. That counts where its
         like are held back because others of this name, of another program say, have taken much.
         """
-        name = task_class.spec[1]
+        name = task_class.name
         if used is None:
             if task_class.learns or not self.uses.usual_bytes(name):
                 return
@@ -96,10 +96,10 @@ class Fitting:
 
     def _shape_of(self, task_class: TaskClass) -> Shape:
         where, env = task_class.where, task_class.shape.env
-        amounts = read_request(task_class.spec[2])
+        amounts = read_request(task_class.spec.resources)
         if where.group:  # Its bundles have what their author has said.
             return Shape(where.amounts(amounts), env, where)
-        name, learns = task_class.spec[1], task_class.learns
+        name, learns = task_class.name, task_class.learns
         needs = self._needs(name, learns, where, named=amounts, is_class=False)
         if needs is None:
             return Shape(amounts, env, where, care=TRIAL)

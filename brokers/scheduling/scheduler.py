@@ -12,7 +12,7 @@ Spec    OSDI'18, section 4.2.2 (bottom-up scheduling); docs/explanation/architec
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -123,7 +123,7 @@ class Scheduler:
 
     # -- clients ---------------------------------------------------------------------------------
 
-    def declare(self, client: bytes, number: int, spec: list[Any]) -> None:
+    def declare(self, client: bytes, number: int, spec: Sequence[Any]) -> None:
         """DECLARE_CLASS: remember a client's function and options."""
         task_class = self.classes[(client, number)] = TaskClass(client, number, spec)
         self.fitting.declared(task_class)

@@ -189,7 +189,7 @@ class Shortage:
 
     def _is_small(self, shape: Shape) -> bool:
         queue = self._books.queues.by_shape.get(shape)
-        name = queue[0].task_class.spec[1] if queue else ""
+        name = queue[0].task_class.name if queue else ""
         return self._uses.usual_bytes(name) <= self._reserve_bytes
 
     def _has_room(self, shape: Shape, running: list[WorkerState]) -> bool:
@@ -202,7 +202,7 @@ class Shortage:
             return True
         room = self._left_bytes - self._owed(running) - self._reserve_bytes
         for at, work in enumerate(islice(queue, _AHEAD_MAX)):
-            needed = self._uses.usual_bytes(work.task_class.spec[1])
+            needed = self._uses.usual_bytes(work.task_class.name)
             if needed <= max(room, self._reserve_bytes):
                 queue.rotate(-at)  # Small ones need not wait for the large ones before them.
                 return True
@@ -254,7 +254,7 @@ class Shortage:
         self._ending[process] = size
         self._alone_bytes = max(self._alone_bytes, 2 * size)
         if worker.outstanding:
-            name = worker.outstanding[0].task_class.spec[1]
+            name = worker.outstanding[0].task_class.name
             self.stopped[name] += 1
             self._uses.saw(name, [0, -1, size])  # It needs so much at least.
         worker.ended_for = (
@@ -265,7 +265,7 @@ class Shortage:
     def _usual_bytes(self, worker: WorkerState) -> int:
         if not worker.outstanding:
             return 0
-        return self._uses.usual_bytes(worker.outstanding[0].task_class.spec[1])
+        return self._uses.usual_bytes(worker.outstanding[0].task_class.name)
 
     def _may_run_again(self, worker: WorkerState) -> bool:
         """Return whether what a worker runs may; of one that is leased only its caller knows what.

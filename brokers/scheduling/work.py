@@ -19,7 +19,8 @@ from zray.protocol.limits import (
     WORKER_BACKLOG_US,
     WORTH_A_WORKER_US,
 )
-from zray.protocol.task_names import calls_in, has_names, name_at
+from zray.protocol.specs import TaskSpec
+from zray.protocol.task_names import calls_in, name_at
 from zray.records import define
 
 from ..capacity.placement import ANYWHERE, Where, read_where
@@ -116,24 +117,23 @@ class TaskClass:
         "where",
     )
 
-    def __init__(self, client: bytes, number: int, spec: list[Any]) -> None:
+    def __init__(self, client: bytes, number: int, row: Sequence[Any]) -> None:
         self.client = client
         self.key = (client, number)
-        self.spec = spec
-        self.name: str = spec[1]
-        self.has_names = has_names(spec)
+        self.spec = spec = TaskSpec(*row)
+        self.name = spec.name
+        self.has_names = spec.has_task_names
         """Each of its tasks has a name of its own, and their workers make their events."""
-        self.max_calls: int = spec[8]
-        self.runs_once: bool = spec[4] == 0
+        self.max_calls = spec.max_calls
+        self.runs_once = spec.max_retries == 0
         """With max_retries=0 none of its tasks may begin twice."""
-        is_pure = len(spec) > 11 and spec[11] is True
-        self.speculates = is_pure and not self.runs_once and spec[3] >= 0
+        self.speculates = spec.speculate and not self.runs_once and spec.returns >= 0
         """Its stragglers get a second run: never a generator, whose items are heard one by one."""
-        self.learns: tuple[str, ...] = tuple(spec[12]) if len(spec) > 12 else ()
+        self.learns: tuple[str, ...] = tuple(spec.auto_resources)
         """Resources of which it is to have as much as its runs use."""
-        self.where = where = read_where(spec[9]) if len(spec) > 9 else ANYWHERE
-        amounts = where.amounts(read_request(spec[2]))
-        self.shape = Shape(amounts, tuple(sorted(spec[7].items())), where)
+        self.where = where = read_where(spec.where)
+        amounts = where.amounts(read_request(spec.resources))
+        self.shape = Shape(amounts, tuple(sorted(spec.env_vars.items())), where)
         self.estimate_us = float(TASK_ESTIMATE_US)
         self.has_run = False
         """The estimate is more than a guess."""

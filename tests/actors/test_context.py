@@ -16,6 +16,7 @@ from tests.actors.fakes import CALLER, FakeRuntime
 from zray.actors import context
 from zray.client.execution import Execution, Place
 from zray.protocol.ids import object_id
+from zray.protocol.specs import TaskSpec
 from zray.session.batches import TaskClass
 
 DONE = b"\x80done"
@@ -32,9 +33,7 @@ def runtime() -> Any:
 
 @pytest.fixture
 def function(runtime) -> TaskClass:
-    return runtime.session.tasks.declare(
-        [b"f", "f", {}, 1, 0, None, 0, {}, 0], shape=(), returns=1, max_retries=0
-    )
+    return runtime.session.tasks.declare(TaskSpec(b"f", "f", {}, 1, 0, None, 0, {}, 0))
 
 
 @pytest.fixture

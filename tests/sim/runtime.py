@@ -24,6 +24,7 @@ from tests.sim.values import error_outcome, pack, unpack
 from zray.brokers.gcs.records import code_hash
 from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id, return_number
+from zray.protocol.specs import TaskSpec
 from zray.session.batches import TaskBatch, TaskClass
 from zray.session.references import Key
 from zray.session.routes import ActorCall, ActorRoute
@@ -129,16 +130,9 @@ class SimRuntime(SimProcess):
         found = self._classes.get(kind)
         if found is None:
             resources, returns, retries, where = kind_of(kind)
-            spec = [self.code(kind), kind, resources, returns, retries, None, 2, {}, 0]
-            shape: tuple[tuple[str, int | str], ...] = tuple(sorted(resources.items()))
-            if where is not None:
-                spec.append(where)
-                shape = (*shape, ("where", kind))
-            if kind == PURE:
-                spec += [None, False, True]
-            found = self._classes[kind] = self.session.tasks.declare(
-                spec, shape=shape, returns=returns, max_retries=retries
-            )
+            spec = TaskSpec(self.code(kind), kind, resources, returns, retries, generator_backlog=2)
+            spec = spec._replace(where=where, speculate=kind == PURE)
+            found = self._classes[kind] = self.session.tasks.declare(spec)
         return found
 
     def code(self, name: str) -> bytes:

@@ -7,6 +7,7 @@ Never   decides.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from zray.protocol.ids import object_id
@@ -41,7 +42,7 @@ class Place:
         self.printed_name = ""
         """What lines of an actor begin with, at the driver: its class, or what its repr() is."""
         self.incarnation = 0
-        self.methods: dict[str, list[Any]] = {}
+        self.methods: Mapping[str, Sequence[Any]] = {}
         self.pending_calls_max = -1
 
 

@@ -15,6 +15,7 @@ from zray import errors
 from zray.client.data_calls import check_size
 from zray.client.runtime import Runtime
 from zray.protocol import messages
+from zray.protocol.specs import ActorSpec
 from zray.session.routes import ActorRoute
 
 _KV_READS = frozenset(("get", "exists", "keys"))
@@ -34,7 +35,7 @@ class GatewayRuntime(Runtime):
     def create_actor(
         self,
         class_id: bytes,
-        details: dict[str, Any],
+        details: ActorSpec,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         keep: object,

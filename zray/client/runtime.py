@@ -37,6 +37,7 @@ from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import number_of, object_id, owner_of, task_number_of
 from zray.protocol.limits import INLINE_BYTES_MAX, MAP_CHUNK_TASKS
 from zray.protocol.pickles import ONE_NONE
+from zray.protocol.specs import ActorSpec
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
 from zray.serialization import blob
 from zray.serialization.exceptions import encode_exception
@@ -235,7 +236,7 @@ class Runtime(Gets):
             return number
         except BaseException:
             self.put_right()
-            self._let_go(number, task_class.spec[3])
+            self._let_go(number, task_class.spec.returns)
             raise
 
     def _is_to_come(self, ref: ObjectRef[Any]) -> bool:
@@ -347,7 +348,7 @@ class Runtime(Gets):
     def create_actor(
         self,
         class_id: bytes,
-        details: dict[str, Any],
+        details: ActorSpec,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         keep: object,

@@ -13,6 +13,7 @@ from zray import errors
 from zray.actor import ActorClass, ActorHandle, ClassFacts
 from zray.client.runtime import Runtime
 from zray.options.table import ActorOptions
+from zray.protocol.specs import ActorSpec, MethodSpec
 from zray.refs import ObjectRef
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ def serve(
                 option="value",
             )
         service.run_async_on(loop)
-    details = {
+    details: ActorSpec = {
         "class": cls,
         "resources": {},
         "placement": {},
@@ -77,7 +78,7 @@ def serve(
     return handle
 
 
-def _methods_of(value: Any, options: ActorOptions) -> tuple[ClassFacts, dict[str, list[Any]]]:
+def _methods_of(value: Any, options: ActorOptions) -> tuple[ClassFacts, dict[str, MethodSpec]]:
     """Return what may be called of an object: its public methods, and __call__.
 
     Raises OptionError where that is nothing, or where the object is none that lives here.
@@ -106,7 +107,7 @@ def _methods_of(value: Any, options: ActorOptions) -> tuple[ClassFacts, dict[str
             " its class whose names do not begin with an underscore, and __call__",
             option="value",
         )
-    groups = sorted({spec[2] for spec in methods.values() if spec[2]})
+    groups = sorted({spec.concurrency_group for spec in methods.values() if spec.concurrency_group})
     if groups:
         raise errors.OptionError(
             f"a program that serves an object has no concurrency groups, and its class names"

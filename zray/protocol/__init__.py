@@ -9,7 +9,8 @@ What    ids.py (who and which), messages.py (the table of messages on one node),
         frames.py (messages to bytes and back), packing.py (msgpack, typed), outcome.py (what
         became of a task), cancelled.py (the error of one that was cancelled),
         pickles.py (put together unread), taken_refs.py (which refs arguments
-        have), method_names.py (of actors), task_names.py (of single tasks), purposes.py (why
+        have), specs.py (of tasks and actors), method_names.py (of actors),
+        task_names.py (of single tasks), purposes.py (why
         an object is asked for), limits.py (every bound),
         sizes.py (the one check of what users give), field_checks.py (what a field may be),
         work_fields.py and link_fields.py (the same of fields about work, and between nodes),

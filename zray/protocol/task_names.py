@@ -9,20 +9,12 @@ Never   raises over what a peer has sent: a task whose name can't be read has it
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 from . import outcome
 from .packing import unpackb
 
-_HAS_NAMES = 13
-"""Where the spec of a class says so."""
 _BYTES_MAX = 255
 _NAMED, _ARGUMENTS = bytes([outcome.NAMED]), bytes([outcome.ARGUMENTS])
-
-
-def has_names(spec: Sequence[Any]) -> bool:
-    """Return whether the tasks of a class have names of their own."""
-    return len(spec) > _HAS_NAMES and spec[_HAS_NAMES] is True
 
 
 def head_for(name: object) -> bytes | None:

@@ -40,9 +40,11 @@ from .limits import (
     MAP_CHUNK_TASKS,
     USES_TOLD_MAX,
 )
+from .specs import TaskSpec
 from .units import CPU, MEMORY, is_amounts
 
 _BATCH_TASKS_MAX = MAP_CHUNK_TASKS
+_SPEC_FIELDS_MIN = 9
 
 is_objects = list_of(is_object)
 _is_environment = dict_of(is_text, is_text)
@@ -173,19 +175,20 @@ def _is_list(value: Any, check: Check, len_max: int) -> bool:
 # -- options ---------------------------------------------------------------------------------------
 
 
-def is_class_spec(spec: Any) -> bool:
-    """A function and its options: zray/remote_function.py writes it, workers read it."""
+def is_class_spec(row: Any) -> bool:
+    """A TaskSpec."""
+    if type(row) is not list or not _SPEC_FIELDS_MIN <= len(row) <= len(TaskSpec._fields):
+        return False
+    spec = TaskSpec(*row)
     return (
-        type(spec) is list
-        and len(spec) >= 9
-        and is_bytes(spec[0])
-        and is_text(spec[1])
-        and is_amounts(spec[2])
-        and type(spec[3]) is int
-        and type(spec[4]) is int
-        and _is_environment(spec[7])
-        and (len(spec) == 9 or is_where(spec[9]))
-        and (len(spec) <= 12 or _is_learnt(spec[12]))
+        is_bytes(spec.function_id)
+        and is_text(spec.name)
+        and is_amounts(spec.resources)
+        and type(spec.returns) is int
+        and type(spec.max_retries) is int
+        and _is_environment(spec.env_vars)
+        and is_where(spec.where)
+        and (spec.auto_resources == () or _is_learnt(spec.auto_resources))
     )
 
 
@@ -208,7 +211,7 @@ _ACTOR_DETAILS: dict[str, Check] = {
 
 
 def is_actor_details(details: Any) -> bool:
-    """The options of an actor: zray/actor.py writes them."""
+    """An ActorSpec."""
     return (
         type(details) is dict
         and all(map(is_text, details))

@@ -7,7 +7,6 @@ Never   sends anything: Tasks does.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 from zray.protocol import task_names
 from zray.protocol.ids import ObjectId, ProcessId
@@ -18,6 +17,7 @@ from zray.protocol.limits import (
     WORKER_BACKLOG_US,
     WORTH_A_WORKER_US,
 )
+from zray.protocol.specs import TaskSpec
 
 MODE_CALLS = 0
 MODE_MAP = 1
@@ -25,6 +25,8 @@ _SURELY_LONG_US = 20_000
 """For less a worker may have had to wait for its CPU: that says little of the next task."""
 _QUICK_US = 2 * WORKER_BACKLOG_US / BATCH_TASKS_MAX
 """The largest batch of such tasks leaves the node in a range or two."""
+
+Shape = tuple[tuple[str, int | str], ...]
 
 
 class TaskClass:
@@ -48,21 +50,19 @@ class TaskClass:
         "together",
     )
 
-    def __init__(
-        self,
-        number: int,
-        spec: list[Any],
-        *,
-        shape: tuple[tuple[str, int | str], ...],
-        returns: int,
-        max_retries: int,
-    ) -> None:
+    def __init__(self, number: int, spec: TaskSpec) -> None:
         self.number = number
         self.spec = spec
-        self.shape = shape
-        self.returns = returns
-        self.max_retries = max_retries
-        self.may_lease = not (any(spec[8:9]) or any(spec[11:12]))
+        self.shape: Shape = (
+            *sorted(spec.resources.items()),
+            *sorted(spec.env_vars.items()),
+            ("", repr(spec.where)),
+            *((name, "auto") for name in spec.auto_resources),
+        )
+        """The scheduling key: classes with equal keys share leases."""
+        self.returns = returns = spec.returns
+        self.max_retries = max_retries = spec.max_retries
+        self.may_lease = not (spec.max_calls or spec.speculate)
         """Where the node counts calls (max_calls), or looks for stragglers, each goes there."""
         self.goes_together = self.may_lease and max_retries != 0 and returns == 1
         """Several may lie at a leased worker: should it die, nobody knows which had begun."""
@@ -80,7 +80,7 @@ class TaskClass:
 
     def name_in(self, arguments: bytes) -> str:
         """Return the name of the task that has these arguments."""
-        return (task_names.has_names(self.spec) and task_names.name_in(arguments)) or self.spec[1]
+        return (self.spec.has_task_names and task_names.name_in(arguments)) or self.spec.name
 
     def took(self, mean_us: float, count: int) -> None:
         """So many of its tasks have ended, each after so long."""
@@ -142,8 +142,8 @@ class TaskBatch:
     def name_of(self, number: int) -> str:
         """Return the name of one of its tasks."""
         spec = self.task_class.spec
-        calls = task_names.calls_in(self.payload) if task_names.has_names(spec) else ()
-        return task_names.name_at(calls, number - self.first) or str(spec[1])
+        calls = task_names.calls_in(self.payload) if spec.has_task_names else ()
+        return task_names.name_at(calls, number - self.first) or spec.name
 
     def missing(self) -> Iterator[tuple[int, int]]:
         """Yield the ranges [low, high) that have no outcome yet."""

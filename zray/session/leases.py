@@ -419,7 +419,7 @@ class Leases:
             partial(setattr, batch, "sent", True),
             partial(self.line.pop, batch.first, None),
         ]
-        spec: list[Any] | None = None
+        spec = None
         if task_class.number not in lease.introduced:
             spec = task_class.spec
             steps.append(partial(lease.introduced.add, task_class.number))

@@ -88,7 +88,7 @@ class Rounds:
             return 0
         if self._leases.threads or task_class.each_us > LEASED_TASK_US:
             return 0  # Of threads each waits for its own task.
-        needs: dict[str, int] = task_class.spec[2]
+        needs: dict[str, int] = task_class.spec.resources
         fit = (self.resources.get(name, 0) // units for name, units in needs.items() if units)
         workers = min(count, self._leases.most(task_class.shape, count), *fit)
         if not task_class.goes_together:

@@ -482,7 +482,7 @@ class Session:
             self.tasks.submit_batch(batch)
 
         # An item that is an error travels on: it must not end the others of its batch.
-        self.resolve(data, slots, complete, None, (batch.first, count, task_class.spec[1], b""))
+        self.resolve(data, slots, complete, None, (batch.first, count, task_class.spec.name, b""))
         return batch
 
     def mend(self) -> None:

@@ -18,6 +18,7 @@ from zray.protocol import messages
 from zray.protocol.ids import ObjectId, ProcessId, return_number
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORTH_A_WORKER_US
 from zray.protocol.packing import pack_bytes, packb
+from zray.protocol.specs import TaskSpec
 
 from .batches import MODE_CALLS, MODE_MAP, TaskBatch, TaskClass
 from .leases import Leases
@@ -58,18 +59,9 @@ class Tasks:
 
     # -- submitting --------------------------------------------------------------------------
 
-    def declare(
-        self,
-        spec: list[Any],
-        *,
-        shape: tuple[tuple[str, int | str], ...],
-        returns: int,
-        max_retries: int,
-    ) -> TaskClass:
+    def declare(self, spec: TaskSpec) -> TaskClass:
         """Give a function with its options a number and tell the node."""
-        task_class = TaskClass(
-            len(self.classes), spec, shape=shape, returns=returns, max_retries=max_retries
-        )
+        task_class = TaskClass(len(self.classes), spec)
         made = (partial(self.classes.append, task_class),)
         self.outbox.call(messages.DECLARE_CLASS, task_class.number, spec, then=made)
         return task_class

@@ -12,6 +12,7 @@ from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id
 from zray.protocol.limits import EVENTS_LINGER_S, ORIGINS_CALLS_MAX, ORIGINS_UNSENT_MAX
 from zray.protocol.packing import packb, unpackb
+from zray.protocol.specs import TaskSpec
 from zray.session.batches import MODE_CALLS, TaskBatch, TaskClass
 
 CALLER = b"a-caller"
@@ -36,7 +37,7 @@ class Client:
 
 
 def batch_of(first: int, *calls: bytes) -> TaskBatch:
-    task_class = TaskClass(2, [], shape=(), returns=1, max_retries=3)
+    task_class = TaskClass(2, TaskSpec(b"f", "f", {}, 1, 3))
     return TaskBatch(task_class, first, len(calls), MODE_CALLS, packb(calls), [])
 
 

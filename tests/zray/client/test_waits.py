@@ -19,6 +19,7 @@ import pytest
 from zray.client.gets import Gets
 from zray.client.waits import Arrivals, keys_left, split
 from zray.protocol import frames, messages, outcome
+from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
 from zray.session.references import Key
 from zray.session.session import Session
@@ -55,9 +56,7 @@ class Client:
         self.left_by_wait: list[Any] = []
         self.follows_another = True
         self.inbox: deque[list[int]] = deque()
-        self.function = self.session.tasks.declare(
-            [b"f", "f", {}, 1, 1, None, 0, {}, 0], shape=(), returns=1, max_retries=1
-        )
+        self.function = self.session.tasks.declare(TaskSpec(b"f", "f", {}, 1, 1, None, 0, {}, 0))
 
     def submit(self, count: int) -> list[ObjectRef[Any]]:
         tasks = self.session.tasks

@@ -6,6 +6,7 @@ Never   opens a socket.
 
 from zray.protocol import outcome
 from zray.protocol.ids import object_id
+from zray.protocol.specs import TaskSpec
 from zray.session import account
 from zray.session.routes import ALIVE, ActorCall
 from zray.session.session import Session
@@ -17,7 +18,7 @@ SPEC = [b"hash", "work", {}, 1, 3, None, 0, {}, 0]
 
 def new_session():
     session = Session(PROCESS, NODE, lambda _what, _reason: b"")
-    task_class = session.tasks.declare(SPEC, shape=(), returns=1, max_retries=3)
+    task_class = session.tasks.declare(TaskSpec(*SPEC))
     return session, task_class
 
 

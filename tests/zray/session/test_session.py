@@ -16,6 +16,7 @@ import pytest
 from tests.outbox import sent
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import object_id, return_number
+from zray.protocol.specs import TaskSpec
 from zray.session.batches import TaskClass
 from zray.session.session import Session
 
@@ -30,7 +31,7 @@ class Client:
     def __init__(self) -> None:
         self.session = Session(ME, NODE, lambda what, reason: b"\x02" + what.encode())
         self.function: TaskClass = self.session.tasks.declare(
-            [b"f", "f", {}, 1, 1, None, 0, {}, 0], shape=(), returns=1, max_retries=1
+            TaskSpec(b"f", "f", {}, 1, 1, None, 0, {}, 0)
         )
 
     def handle(
@@ -230,9 +231,7 @@ def test_what_a_dead_worker_has_made_for_a_task_that_runs_again_waits_for_its_ou
 
 def test_items_that_a_dead_worker_has_made_for_nobody_go_at_once(client: Client) -> None:
     """Found by simulation (seed 1874): the consumer has gone, and the generator runs again."""
-    generates = client.session.tasks.declare(
-        [b"g", "g", {}, -1, 1, None, 64, {}, 0], shape=(), returns=-1, max_retries=1
-    )
+    generates = client.session.tasks.declare(TaskSpec(b"g", "g", {}, -1, 1, None, 64, {}, 0))
     number = client.session.tasks.submit(generates, b"", None)
     stream = client.session.streams.start(number)
     client.session.flush()

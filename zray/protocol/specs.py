@@ -1,0 +1,74 @@
+"""The specs of remote functions, actors and actor methods.
+
+Specs appear in messages, lineage logs, journals and the GCS. TaskSpec and MethodSpec are packed as
+msgpack arrays, so a new field goes at the end and needs a default: ``TaskSpec(*row)`` then reads
+the shorter rows of older releases. ActorSpec is packed as a map.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, NotRequired, TypedDict
+
+
+class TaskSpec(NamedTuple):
+    """A remote function with its options. All tasks of a batch share one spec."""
+
+    function_id: bytes
+    name: str
+    resources: dict[str, int]
+    returns: int
+    """The number of return values; -1 for a streaming generator."""
+    max_retries: int
+    retry_types: bytes | None = None
+    """The pickled exception classes of retry_exceptions."""
+    generator_backlog: int = 0
+    env_vars: Mapping[str, str] = {}
+    max_calls: int = 0
+    where: list[Any] | None = None
+    """The placement constraints, as zray/options/placement.py writes them."""
+    writable: bool = False
+    speculate: bool = False
+    auto_resources: Sequence[str] = ()
+    """The resources whose amounts the node estimates from earlier runs."""
+    has_task_names: bool = False
+    """Whether the argument record of each task carries a name that replaces ``name``."""
+
+
+class MethodSpec(NamedTuple):
+    """An actor method with its options, as every handle carries it."""
+
+    returns: int
+    max_retries: int
+    concurrency_group: str
+    parameters: str = "*_ **__"
+    """The signature, in the form of zray/method_arguments.py. The default accepts any call."""
+
+
+ActorSpec = TypedDict(
+    "ActorSpec",
+    {
+        "class": str,
+        "name": str | None,
+        "namespace": str,
+        "detached": bool,
+        "resources": dict[str, int],  # Held for the actor's lifetime.
+        "placement": dict[str, int],  # Must be free for the actor to start.
+        "where": list[Any] | None,
+        "env": dict[str, str],
+        "isolation": str,
+        "restarts": int,
+        "recovery": NotRequired[str | None],
+        "async": bool,
+        "concurrency": int,
+        "groups": dict[str, int],
+        "methods": Mapping[str, Sequence[Any]],  # Rows of MethodSpec.
+        "pending": int,  # max_pending_calls.
+        "writable": bool,
+        "checkpoint_every": NotRequired[int | None],
+        "survives": NotRequired[str | None],
+        "learns": NotRequired[Sequence[str]],  # As TaskSpec.auto_resources.
+        "data_only": NotRequired[bool],
+        "keeps": NotRequired[bool],  # The creator holds references until the actor has started.
+        "gpus": NotRequired[list[str]],  # Added by the node that starts the actor.
+    },
+)
+"""The options of one actor. The functional form allows the keys "class" and "async"."""
