@@ -54,8 +54,6 @@ Map (P = pure machine: events in, commands out; S = shell: sockets, files, proce
     paced_streams.py S  those of a program that must not wait for their consumers
     parts.py         S  the values of several returns, also of a generator that fails
     values.py        S  arguments in, outcomes out
-    map_items.py     P  items of a map that share parts, made anew one by one
-    kept_arguments.py  P  calls that take the same kept objects as the one before
     prefetch.py      S  arguments of tasks that wait, asked for ahead
     outbound.py      S  results that wait to be sent (how long: worker.py)
     answers.py       P  what callers on other nodes were answered, should a link have lost it

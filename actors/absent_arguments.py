@@ -13,10 +13,10 @@ from functools import partial
 
 from zray.client.runtime import Runtime
 from zray.protocol import outcome
+from zray.protocol.arguments import stored_inputs
 from zray.protocol.ids import NODE_PREFIX_BYTES
 from zray.session.references import Key
 
-from .values import remote_ids
 from .work import ActorCall
 
 
@@ -73,18 +73,13 @@ class AbsentArguments:
         return call, held
 
     def _absent(self, call: ActorCall) -> list[Key]:
-        data = call.arguments
-        if data[0] != outcome.ARGUMENTS:
-            return []
         runtime = self._runtime
-        filled = outcome.arguments_parts(data)[1]
-        found = {identity: found for identity, found, *_part in filled.values()}
         # What is "stored" lies on the node of its caller.
         is_foreign = call.client[:NODE_PREFIX_BYTES] != runtime.node[:NODE_PREFIX_BYTES]
         return [
             runtime.session.references.key_of(identity)
-            for identity in remote_ids(filled)
-            if is_foreign or found[identity][0] == outcome.ELSEWHERE
+            for identity, found in stored_inputs(call.arguments).items()
+            if is_foreign or found[0] == outcome.ELSEWHERE
         ]
 
     def _bring(self, actor: bytes, line: _Line, keys: list[Key]) -> None:

@@ -210,7 +210,7 @@ class Host:
 
     def _start_actor(self, start: ActorStart) -> None:
         exits.watch()
-        self.runtime.allow_rounds()
+        self.runtime.allow_pipelining()
         if start.details["isolation"] == "shared":
             if not self.workplace.shared:
                 self.workplace.shared = True

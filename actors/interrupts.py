@@ -22,6 +22,7 @@ from zray import errors
 from zray.client.execution import Execution
 from zray.net.shortages import start_thread
 from zray.serialization import made_anew
+from zray.serialization.blob import PLAIN
 
 if TYPE_CHECKING:
     from zray.client.runtime import Runtime
@@ -44,11 +45,13 @@ def invoke(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str
 
 
 def invoke_each(
-    function: Callable[..., Any], items: list[Any], append: Callable[[Any], None]
+    function: Callable[..., Any], items: list[Any], results: list[Any], encode: Callable[[Any], Any]
 ) -> None:
-    """Call a user's function with each item."""
+    """Call a user's function with each item. A mutable result is encoded before the next call."""
+    append = results.append
     for item in items:
-        append(function(item))
+        value = function(item)
+        append(value if type(value) in PLAIN else encode(value))
 
 
 def advance(iterator: Iterator[Any]) -> Any:

@@ -59,8 +59,8 @@ class LongTasks:
             low, high = queue.give_back(work)
             if low < high:
                 self._tell(work.client, work.first, low, high)
-        for single in queue.give_back_singles():
-            self._tell(single.client, single.first, 0, 1)
+        for queued in queue.give_back_queued():
+            self._tell(queued.client, queued.first, 0, queued.count)
         if runtime.session.outbox:
             runtime.flush()
 

@@ -2,16 +2,16 @@
 
 What    What was returned, or a generator has yielded: where one raises, the values before it count,
         and the error stands for the others.
-Never   encodes a value.
 """
 
 from __future__ import annotations
 
 import sys
-from itertools import islice
 from typing import Any
 
-from .interrupts import gather
+from zray.serialization.blob import PLAIN, Snapshot
+
+from .interrupts import END, advance, gather
 from .streams import each_of, iterator_of
 
 
@@ -40,7 +40,8 @@ def parts_of(value: Any, returns: int, what: str, *, yielded: list[Any]) -> list
             f" tuple of {returns}"
         ) from error
     if is_generator(value):
-        gather(islice(iterator, returns + 1), yielded)
+        while len(yielded) <= returns and (each := advance(iterator)) is not END:
+            yielded.append(_snapshot(each))
         _leave_out(yielded, returns, what)
         return yielded
     values: list[Any] = []
@@ -52,11 +53,16 @@ def parts_of(value: Any, returns: int, what: str, *, yielded: list[Any]) -> list
 async def parts_of_async(value: Any, returns: int, what: str, *, yielded: list[Any]) -> list[Any]:
     """Do the same for an async generator, on the running loop."""
     async for each in each_of(value):
-        yielded.append(each)
+        yielded.append(_snapshot(each))
         if len(yielded) > returns:
             break
     _leave_out(yielded, returns, what)
     return yielded
+
+
+def _snapshot(value: Any) -> Any:
+    """Encode a yielded value before the generator resumes and can change it."""
+    return value if type(value) in PLAIN else Snapshot(value)
 
 
 def _leave_out(yielded: list[Any], returns: int, what: str) -> None:

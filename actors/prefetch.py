@@ -11,11 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from zray.client.runtime import Runtime
-from zray.protocol import outcome
+from zray.protocol.arguments import stored_inputs
 from zray.protocol.purposes import Purpose
 from zray.session.references import Key
-
-from .values import remote_ids
 
 Task = tuple[bytes, int]
 """Its caller, and its number."""
@@ -42,11 +40,9 @@ class Prefetch:
         for task in self.held.keys() - ahead.keys():
             self.drop(task)  # It was taken back.
         for task, data in ahead.items():
-            if task in self.held or data[0] != outcome.ARGUMENTS:
+            if task in self.held:
                 continue
-            keys = [
-                references.key_of(each) for each in remote_ids(outcome.arguments_parts(data)[1])
-            ]
+            keys = [references.key_of(each) for each in stored_inputs(data)]
             if not keys:
                 continue
             with runtime.lock:

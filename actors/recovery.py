@@ -28,6 +28,7 @@ from zlib import crc32
 from zray import errors
 from zray.client.runtime import Runtime
 from zray.protocol import outcome
+from zray.protocol.arguments import stored_inputs
 from zray.protocol.ids import JOB_VARIABLE, ObjectId, node_of, return_number
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb, packer
@@ -60,7 +61,6 @@ from .repeats import PLAIN, Repeats, Reply
 from .replay import ATOMS, WAITS, Replay, digest_of, made_now
 from .states import NUMPY_STREAMS
 from .unfinished import Unfinished
-from .values import remote_ids
 from .work import ActorCall, ActorStart
 from .workplace import Workplace
 
@@ -512,7 +512,7 @@ class Recovery:
         self._began = _now()
         if not self._is_state:
             rows = [(call.client, call.number, call.method, call.returns, call.arguments)]
-            if call.arguments[0] == outcome.ARGUMENTS:
+            if call.arguments[0] == outcome.RECORD:
                 self._keep_inputs(call.arguments)
             if self._items:
                 self._write_ahead(rows)
@@ -537,21 +537,15 @@ class Recovery:
                 break
             written.append(each)
             rows.append((each.client, each.number, each.method, each.returns, each.arguments))
-            if each.arguments[0] == outcome.ARGUMENTS:
+            if each.arguments[0] == outcome.RECORD:
                 self._keep_inputs(each.arguments)
 
     def _keep_inputs(self, arguments: bytes) -> None:
         """Hold what lies in shared memory until the journal does not need it."""
-        filled = outcome.arguments_parts(arguments)[1]
-        unknown = {
-            position: found
-            for position, found in filled.items()
-            if found[0] not in self._inputs and remote_ids({position: found})
-        }
+        unknown = [each for each in stored_inputs(arguments) if each not in self._inputs]
         if unknown:
-            self._name([found[0] for found in unknown.values()])
-            keys = self._workplace.values.bring(unknown)
-            self._inputs.update(zip([found[0] for found in unknown.values()], keys, strict=False))
+            self._name(unknown)
+            self._inputs.update(self._workplace.values.bring(unknown))
 
     def answer_again(self, call: ActorCall) -> bool:
         """A caller asks for what a former life had told it, or was about to; False: none had."""

@@ -187,6 +187,8 @@ def digest_of(value: Any, found: bytes) -> int:
     """Return a checksum of an outcome: of what it has, where that is plain data; else 0."""
     if found[0] != outcome.PICKLE:
         return 0
+    if type(value) is blob.Snapshot:
+        value = value.value
     if type(value) in ATOMS:
         return zlib.crc32(found)
     try:

@@ -145,7 +145,7 @@ class Service(Workplace):
         if type(item) is ActorCall:
             if item.actor in self._data_only and self._is_refused(item):
                 return
-            takes_others = item.arguments[0] == outcome.ARGUMENTS
+            takes_others = item.arguments[0] == outcome.RECORD
             if not ((takes_others or absent.lines) and absent.holds_back(item)):
                 actors.call(item)
         elif type(item) is ActorStart:

@@ -16,7 +16,7 @@ from typing import Any
 
 from zray.errors import SerializationError
 from zray.serialization import blob
-from zray.serialization.own_values import PLAIN
+from zray.serialization.blob import PLAIN
 from zray.serialization.reducers import custom_reducers
 
 NUMPY_STREAMS = "numpy.random.mtrand"

@@ -7,6 +7,7 @@ Never   runs anything, or sends.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from zray.client.execution import Execution
@@ -51,7 +52,7 @@ class Step:
         self.batch: list[Any] | None = None
         """Of a map: the items that are gone through; cut short, the going ends earlier."""
         self.batch_low = 0
-        self.calls: list[bytes] = []
+        self.calls: Sequence[bytes] = []
         """Of calls: the arguments of all items of the range's batch."""
 
     @property

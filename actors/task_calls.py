@@ -20,6 +20,9 @@ from .parts import parts_of
 from .work import TaskClass
 from .worker import Worker
 
+Call = bytes | tuple[Any] | int
+"""A packed record, an immutable map item, or the index of a mutable one."""
+
 
 class WorkerExitError(BaseException):
     """A task has called sys.exit(): the worker ends, as if it had crashed."""
@@ -44,10 +47,10 @@ class TaskCalls:
         self._yielded: list[Any] = []
         """By the generator that runs, of a task with several returns."""
 
-    def run_one(self, running: Execution, task_class: TaskClass, data: bytes) -> bytes:
+    def run_one(self, running: Execution, task_class: TaskClass, data: Call) -> bytes:
         """Run a task of one return."""
         try:
-            args, kwargs = self.values.load_arguments(data, task_class.writable)
+            args, kwargs = self._arguments(task_class, data)
             if task_class.retry_types is None:
                 value = invoke(task_class.function, args, kwargs)
             else:
@@ -56,22 +59,21 @@ class TaskCalls:
         except BaseException as error:
             return self.failed(running, error)
 
-    def run_item(self, running: Execution, task_class: TaskClass, item: Any) -> bytes:
-        """Run an item of a map as if it had been sent alone."""
-        try:
-            if task_class.retry_types is None:
-                value = invoke(task_class.function, (item,), {})
-            else:
-                value = self.retry_item(running, task_class, item)
-            return self.values.make_outcome(value, running.client, running.number)
-        except BaseException as error:
-            return self.failed(running, error)
+    def _arguments(
+        self, task_class: TaskClass, data: Call
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        if isinstance(data, bytes):
+            return self.values.load_arguments(data, task_class.writable)
+        if isinstance(data, tuple):
+            return data, {}
+        assert self.values.work is not None
+        return (self.values.load_items(self.values.work.payload, task_class.writable)[data],), {}
 
     def _retrying(
         self,
         running: Execution,
         task_class: TaskClass,
-        data: bytes,
+        data: Call,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
@@ -86,24 +88,7 @@ class TaskCalls:
                     raise
             attempts -= 1 if attempts > 0 else 0
             # Fresh ones: the failed try may have changed its arguments.
-            args, kwargs = self.values.load_arguments(data, task_class.writable)
-
-    def retry_item(self, running: Execution, task_class: TaskClass, item: Any) -> Any:
-        """Return the value of an item of a map, which is tried as _retrying() does."""
-        attempts, retry_types = task_class.retries, task_class.retry_types
-        assert isinstance(retry_types, tuple)
-        while True:
-            try:
-                return invoke(task_class.function, (item,), {})
-            except retry_types:
-                if attempts == 0 or running.is_cancelled:
-                    raise
-            attempts -= 1 if attempts > 0 else 0
-            # A fresh one: the failed try may have changed it.
-            work = self.values.work
-            assert work is not None
-            items = self.values.load_items(work.payload, task_class.writable)
-            item = items[running.at() - work.first]
+            args, kwargs = self._arguments(task_class, data)
 
     def _call(
         self,
@@ -127,7 +112,7 @@ class TaskCalls:
         self._yielded = []
         return parts_of(value, returns, f"task {running.name}", yielded=self._yielded)
 
-    def run_many(self, running: Execution, task_class: TaskClass, data: bytes) -> list[bytes]:
+    def run_many(self, running: Execution, task_class: TaskClass, data: Call) -> list[bytes]:
         """Run a task of none, several, or streamed returns."""
         returns = task_class.returns
         client, number = running.client, running.number
@@ -135,7 +120,7 @@ class TaskCalls:
         value: Any = self._yielded
         failed: list[bytes] = []
         try:
-            args, kwargs = self.values.load_arguments(data, task_class.writable)
+            args, kwargs = self._arguments(task_class, data)
             if task_class.retry_types is None:
                 value = self._call(running, task_class, args, kwargs)
             else:

@@ -11,8 +11,8 @@ import pickle
 import sys
 import threading
 import time
-from collections.abc import Callable
-from typing import Any, cast
+from collections.abc import Sequence
+from typing import Any, NamedTuple, cast
 
 import msgpack
 
@@ -21,6 +21,7 @@ from zray.protocol import outcome
 from zray.protocol.limits import INLINE_BYTES_MAX, LEASED_TASK_US
 from zray.protocol.packing import packer
 from zray.serialization import blob
+from zray.serialization.blob import PLAIN
 from zray.session.batches import MODE_MAP
 from zray.store.ended_tasks import TaskNotes
 
@@ -29,13 +30,12 @@ from .cpu_lending import Lender
 from .events import TASK
 from .interrupts import Interrupts, invoke_each
 from .long_tasks import LongTasks
-from .map_items import are_plain, share_parts
 from .outbound import failed_items
 from .prefetch import TASKS_MAX, Prefetch
 from .steps import Step
 from .surroundings import Surroundings
 from .task_calls import TaskCalls, WorkerExitError
-from .work import TaskClass, TaskRange
+from .work import TaskRange
 from .worker import Worker
 
 _now = time.monotonic
@@ -44,6 +44,12 @@ _STEP_MAX = 256
 _TIMED_EVERY = 8
 """Of so many single tasks a lease holder hears how long one took: that message costs more."""
 _PICKLE, _BLOB = outcome.PICKLE, outcome.BLOB
+
+
+class _Encoded(NamedTuple):
+    """The outcome of a map item whose result was mutable."""
+
+    outcome: bytes
 
 
 class TaskRunner:
@@ -60,7 +66,7 @@ class TaskRunner:
         self.values = values = workplace.values
         self._interrupts = interrupts
         self._lender = lender
-        self._items: tuple[tuple[bytes, int], list[Any]] = ((b"", 0), [])
+        self._items: tuple[tuple[bytes, int], Sequence[Any]] = ((b"", 0), [])
         """Whose map and which, and its items, for its next range; what they refer to lives as long.
         Not for the next map of equal items: the functions may have changed them."""
         self.calls = TaskCalls(workplace)
@@ -110,7 +116,7 @@ class TaskRunner:
             context.main = self._interrupts.running = None
 
     def _run_items(
-        self, work: TaskRange, running: Execution, items: list[Any] | BaseException
+        self, work: TaskRange, running: Execution, items: Sequence[Any] | BaseException
     ) -> None:
         """Run what is left of a range, in steps."""
         workplace, lender, surroundings = self.workplace, self._lender, self.surroundings
@@ -176,7 +182,7 @@ class TaskRunner:
         for what in self.surroundings.restore():
             print(f"zray: a task has changed what can't be undone: {what}", file=sys.stderr)
 
-    def _load(self, work: TaskRange) -> list[Any] | BaseException:
+    def _load(self, work: TaskRange) -> Sequence[Any] | BaseException:
         try:
             task_class = work.task_class
             if task_class.function is None:
@@ -191,14 +197,22 @@ class TaskRunner:
             if work.mode == MODE_MAP:
                 which = (work.client, work.first)
                 if self._items[0] != which:
-                    items = self.values.load_items(work.payload, task_class.writable)
-                    self._items = (which, items)
+                    self._items = (which, self._load_items(work))
                 return self._items[1]
             self.let_go()
             work.calls = calls = msgpack.unpackb(work.payload)
             return cast("list[Any]", calls)
         except BaseException as error:  # Whatever it is, the caller gets it.
             return error
+
+    def _load_items(self, work: TaskRange) -> Sequence[Any]:
+        """Return a tuple of items that can run in bulk, or a task_calls.Call for each item."""
+        task_class = work.task_class
+        items = self.values.load_items(work.payload, task_class.writable)
+        if not isinstance(items, tuple):
+            return range(len(items))
+        is_bulk = not task_class.runs_singly and task_class.retry_types is None
+        return items if is_bulk else [(item,) for item in items]
 
     @property
     def keeps_items(self) -> bool:
@@ -213,7 +227,7 @@ class TaskRunner:
         self,
         work: TaskRange,
         running: Execution,
-        items: list[Any] | BaseException,
+        items: Sequence[Any] | BaseException,
         low: int,
         high: int,
         started: float,
@@ -221,7 +235,7 @@ class TaskRunner:
         if isinstance(items, BaseException):
             found = self.values.make_error(items, running.name)
             self._send(work, low, [found] * (high - low) * max(1, work.task_class.returns), started)
-        elif work.mode == MODE_MAP and not work.task_class.runs_singly:
+        elif type(items) is tuple:
             self._step_map(work, running, items, low, high, started)
         else:
             self._step_calls(work, running, items, low, high, started)
@@ -271,7 +285,7 @@ class TaskRunner:
         self,
         work: TaskRange,
         running: Execution,
-        calls: list[Any],
+        calls: Sequence[Any],
         low: int,
         high: int,
         started: float,
@@ -280,10 +294,8 @@ class TaskRunner:
         returns = task_class.returns
         step = self._current = Step(work, running, low, high, started)
         outcomes = step.outcomes
-        run_one: Callable[[Execution, TaskClass, Any], bytes] = self.calls.run_one
-        if work.mode == MODE_MAP:
-            run_one = self.calls.run_item
-        else:
+        run_one = self.calls.run_one
+        if work.mode != MODE_MAP:
             step.calls = calls
         notes = self._notes_for(work, low)
         try:
@@ -336,12 +348,9 @@ class TaskRunner:
     def _send_list_so_far(self, step: Step) -> None:
         """Send values of a map. The caller holds the queue's lock."""
         values = step.values[step.sent :]
-        # No others: to pickle them may run user code.
-        if values and are_plain(values):
-            low = step.low + step.sent
-            if self._send_list(step.work, low, values, step.started, blob.pickled(values)):
-                step.sent += len(values)
-                step.started = _now()
+        if values and self._send_list(step.work, step.low + step.sent, values, step.started):
+            step.sent += len(values)
+            step.started = _now()
 
     def release(self) -> None:
         """Others may take what was claimed together with the running task (background thread)."""
@@ -422,7 +431,7 @@ class TaskRunner:
         if step is None:
             return []
         item = step.running.number - step.work.first
-        return step.calls[item + 1 : step.work.high][:count_max]
+        return list(step.calls[item + 1 : step.work.high][:count_max])
 
     def _look_ahead(self) -> None:
         """The running task's arguments have to be fetched: so, it seems, have the next ones'."""
@@ -451,7 +460,7 @@ class TaskRunner:
         self,
         work: TaskRange,
         running: Execution,
-        items: list[Any],
+        items: Sequence[Any],
         low: int,
         high: int,
         started: float,
@@ -459,6 +468,10 @@ class TaskRunner:
         """Call the function for each item; all values leave as one list where none is special."""
         task_class = work.task_class
         step = Step(work, running, low, high, started)
+
+        def encode(value: Any) -> _Encoded:
+            return _Encoded(self.calls.part(running, value, running.at()))
+
         while step.low < step.high:
             low = step.low
             if work.cancelled is not None and low in work.cancelled:
@@ -473,7 +486,7 @@ class TaskRunner:
             )
             values: list[Any] = []
             step.values = values
-            step.batch = batch = items[low:end]
+            step.batch = batch = list(items[low:end])
             step.batch_low, step.sent = low, 0
             running.number = work.first + low
             running.values = values
@@ -481,11 +494,7 @@ class TaskRunner:
             failed = None
             self._current = step
             try:
-                if task_class.retry_types is None:
-                    invoke_each(task_class.function, batch, values.append)
-                else:
-                    for item in batch:
-                        values.append(self.calls.retry_item(running, task_class, item))
+                invoke_each(task_class.function, batch, values, encode)
             except BaseException as error:
                 # The failed item's number is at(), so its value must be counted out last.
                 failed = self._failed_item(step, error)
@@ -521,32 +530,21 @@ class TaskRunner:
     def _send_values(
         self, work: TaskRange, running: Execution, low: int, values: list[Any], started: float
     ) -> None:
-        encoded: blob.Encoded | None
-        try:
-            if are_plain(values):
-                encoded = blob.pickled(values)
-            else:
-                # Those that share parts go one by one: at the caller they are values of their own.
-                encoded = None if share_parts(values) else blob.encode(values)
-        except BaseException:  # Pickling one may raise anything; the others are fine.
-            encoded = None
-        if encoded is not None and self._send_list(work, low, values, started, encoded):
+        if self._send_list(work, low, values, started):
             return
         outcomes = [
-            self.calls.part(running, value, work.first + low + index)
-            for index, value in enumerate(values)
+            value.outcome if type(value) is _Encoded else self.calls.part(running, value, number)
+            for number, value in enumerate(values, work.first + low)
         ]
         self._send(work, low, outcomes, started)
 
-    def _send_list(
-        self, work: TaskRange, low: int, values: list[Any], started: float, encoded: blob.Encoded
-    ) -> bool:
-        """Send values of a map as one list; False: it is too large, or refers to objects."""
-        if encoded.refs or encoded.nbytes > INLINE_BYTES_MAX * 4 or work.again:
+    def _send_list(self, work: TaskRange, low: int, values: list[Any], started: float) -> bool:
+        """Send results of a map as one list; return False unless they are plain and small."""
+        if work.again or not PLAIN.issuperset(map(type, values)):
             return False
-        ended = _now()
-        if work.direct:
-            self._ran(work, low, started, ended, len(values), 0)
-        busy_us = int((ended - started) * 1e6)
-        self.workplace.outbound.map_results(work, low, len(values), blob.to_bytes(encoded), busy_us)
+        encoded = blob.pickled(values)
+        if encoded.nbytes > INLINE_BYTES_MAX * 4:
+            return False
+        busy_us = int((_now() - started) * 1e6)
+        self.workplace.outbound.map_results(work, low, len(values), encoded.inband, busy_us)
         return True

@@ -10,14 +10,15 @@ Never   repeats a task without retries, or a call that its actor may not run twi
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 from zray import errors
 from zray.client.runtime import Runtime
 from zray.protocol import messages, outcome
+from zray.protocol.arguments import unpack_record
 from zray.protocol.ids import number_of, object_id, return_number, task_number_of
+from zray.protocol.legacy_arguments import argument_positions
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef, restore
@@ -83,10 +84,10 @@ class Unfinished:
         found[number] = [references.id_of(number), *details, places, ids]
 
     def _task(self, number: int) -> list[Any] | None:
-        held = self._session.held_tasks.get(number)
+        held = self._session.resolver.tasks.get(number)
         if held is not None:
-            task_class, slots, kept = held.task_class, dict(held.slots), held.keep
-            arguments = _with_filled(held.blob, held.filled)
+            task_class, slots, kept = held.task_class, dict(held.ref_args), held.keep
+            arguments = held.record.pack()
         else:
             batch = self._session.tasks.batch_of(number)
             if batch is None or batch.mode != MODE_CALLS or batch.task_class.returns < 0:
@@ -108,11 +109,9 @@ class Unfinished:
         kept = [call.keep]
         if call.arguments is not None:
             return [call.returns, _CALL, details, call.arguments, {}, kept]
-        for calls in self._session.held.values():
-            for held in calls:
-                if held.whose[0] == number:
-                    arguments = _with_filled(held.blob, held.filled)
-                    return [call.returns, _CALL, details, arguments, dict(held.slots), kept]
+        for held in self._session.resolver.calls():
+            if held.origin.first == number:
+                return [call.returns, _CALL, details, held.record.pack(), dict(held.ref_args), kept]
         return None
 
     # -- in the next life --------------------------------------------------------------------------
@@ -136,7 +135,7 @@ class Unfinished:
             if not _is_lost(answers.get(identity)):
                 continue
             held = [restore(each) for each in ids]
-            slots = {references.key_of(each): positions for each, positions in places}
+            slots = {references.key_of(each): argument_positions(its) for each, its in places}
             with runtime.lock:
                 submit = self._submit if kind == _TASK else self._call_again
                 number = submit(details, returns, arguments, slots, held)
@@ -158,12 +157,8 @@ class Unfinished:
         task_class = self._classes.get(packed)
         if task_class is None:
             task_class = self._classes[packed] = session.tasks.declare(TaskSpec(*spec))
-        if not slots:
-            return session.tasks.submit(task_class, arguments, held)
-        number = session.tasks.take_numbers()
-        session.now = time.monotonic()
-        session.submit_held(task_class, number, arguments, slots, held)
-        return number
+        hard = {key: positions for key, positions in slots.items() if positions}
+        return session.resolver.submit_task(task_class, unpack_record(arguments), hard, held)
 
     def _call_again(
         self, details: list[Any], returns: int, arguments: bytes, slots: Any, held: list[Any]
@@ -173,16 +168,12 @@ class Unfinished:
         route = self._runtime.watch_actor(actor, -1)
         route.is_journaled = is_journaled
         number = session.tasks.take_numbers()
-        call = ActorCall(number, method, returns, None if slots else arguments, held, retries)
-        session.call_actor(route, call)
+        record = unpack_record(arguments)
+        data = None if slots else record.pack()
+        session.actors.call(route, ActorCall(number, method, returns, data, held, retries))
         if slots:
-            session.now = time.monotonic()
-            session.hold_call(route, number, method, arguments, slots)
+            session.resolver.add_actor_call(route, number, method, record, slots)
         return number
-
-
-def _with_filled(data: bytes, filled: dict[Any, Any]) -> bytes:
-    return outcome.arguments(data, filled) if filled else data
 
 
 def _is_lost(place: bytes | None) -> bool:

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from zray.client.execution import Place
+from zray.protocol.arguments import calls_in, task_name
 from zray.protocol.specs import TaskSpec
-from zray.protocol.task_names import calls_in, name_at
 
 _LOOKS = 8
 
@@ -154,7 +154,7 @@ class TaskRange:
             return self.task_class.name
         if self.calls is None:
             self.calls = calls_in(self.payload)
-        return name_at(self.calls, item) or self.task_class.name
+        return task_name(self.calls, item) or self.task_class.name
 
 
 class ActorCall:
@@ -265,15 +265,13 @@ class WorkQueue:
             work.high = min(low, high)
             return low, high
 
-    def give_back_singles(self) -> list[TaskRange]:
-        """Forget the single tasks of a lease holder that lie behind the running one."""
+    def give_back_queued(self) -> list[TaskRange]:
+        """Forget the batches of a lease holder that wait behind the running one."""
         with self.lock:
-            singles = [
-                work for work in self.ranges() if work.direct and work.count == 1 > work.next
-            ]
-            for work in singles:
+            queued = [work for work in self.ranges() if work.direct and work.next < work.high]
+            for work in queued:
                 work.next = work.high
-            return singles
+            return queued
 
     def cancel(self, client: bytes, first: int, item: int, begun: int) -> TaskRange | None:
         """Mark a task that has not begun as cancelled; None: it is not waiting here.

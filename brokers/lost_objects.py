@@ -14,6 +14,7 @@ import msgpack
 
 from zray import errors
 from zray.protocol import outcome
+from zray.protocol.arguments import dependencies
 from zray.protocol.ids import (
     ObjectId,
     ProcessId,
@@ -128,9 +129,9 @@ def batch_of(task: ObjectId, work: Range) -> Batch:
 def _inputs(work: Range) -> list[tuple[ObjectId, ...]]:
     """Return what each task of a batch can't run without."""
     if work.mode & 1:
-        return outcome.inputs_of(work.payload, work.count)
+        return [dependencies(work.payload)] * work.count
     calls: list[bytes] = msgpack.unpackb(work.payload)
-    return [each for call in calls for each in outcome.inputs_of(call)]
+    return list(map(dependencies, calls))
 
 
 def made_by_lease(

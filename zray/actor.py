@@ -38,8 +38,6 @@ from zray.remote_function import (
     returns_of,
 )
 from zray.serialization.functions import twin_of
-from zray.serialization.numbered import HANDLE
-from zray.serialization.own_values import writers_of_refs
 from zray.serialization.reducers import reducers_of_refs
 from zray.session.routes import ActorRoute
 
@@ -418,9 +416,13 @@ class ActorMethod(CalledWithOptions):
         if kwargs or not self._args_min <= len(args) <= self._args_max:
             check_arguments(self._name, self._parameters, len(args), *kwargs)
         runtime = self._runtime
-        returns = self._returns
-        if runtime.lock._is_owned() and runtime.is_interrupted():
-            return runtime.put_off.add(partial(self.remote, *args, **kwargs), returns)
+        if (runtime.lock._is_owned() or runtime.deferred.calls) and runtime.must_defer():
+            encoded = runtime.snapshot(args, kwargs, self._route, self._call_name)
+            return runtime.deferred.add(partial(self._submit, (encoded,), {}), self._returns)
+        return self._submit(args, kwargs)
+
+    def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        runtime, returns = self._runtime, self._returns
         number = self._call(
             self._route, self._call_name, returns, args, kwargs, self._retries, self._ref
         )
@@ -519,7 +521,6 @@ class ActorHandle:
         self._route = route
         route.class_name = class_name
         self._packed: bytes | None = None
-        self._written: bytes | None = None
 
     @property
     def _actor_id(self) -> bytes:
@@ -609,17 +610,6 @@ def _send(sent: ActorHandle | ActorMethod, refs: list[Any]) -> tuple[Any, ...]:
     return sent._parts()
 
 
-def _write(handle: ActorHandle, refs: list[Any]) -> bytes:
-    """Do the same without a pickler."""
-    handle._ref.travel_in(refs)
-    if handle._written is None:
-        _make, (actor, packed) = handle._parts()
-        count = len(packed).to_bytes(4, "little")
-        handle._written = b"%bC\x10%bB%b%b\x86R" % (HANDLE, actor, count, packed)
-    return handle._written
-
-
-writers_of_refs[ActorHandle] = _write
 reducers_of_refs[ActorHandle] = _send
 reducers_of_refs[ActorMethod] = _send
 

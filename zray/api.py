@@ -14,6 +14,7 @@ from zray import errors
 from zray.current import init, is_initialized, runtime, runtime_if_ready, shutdown
 from zray.options.timeout import seconds
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
+from zray.serialization.blob import Snapshot
 
 if TYPE_CHECKING:
     from zray.actor import ActorHandle
@@ -79,7 +80,9 @@ def put(value: Any) -> Any:
     if isinstance(value, ObjectRef):
         raise TypeError("zray.put() of an ObjectRef would be a ref to a ref: pass the ref itself")
     if current.lock._is_owned() and current.is_interrupted():
-        return current.put_off.add(partial(put, value))
+        snapshot = Snapshot(value)
+        snapshot.encoded()  # The caller gets the error if the value cannot be pickled.
+        return current.deferred.add(partial(put, snapshot))
     return current.objects.put(value, partial(ObjectRef, current))
 
 
@@ -184,7 +187,7 @@ def cancel(
     client.check_usable()
     stop = partial(client.cancel, single, force=force, recursive=recursive)
     if client.lock._is_owned() and client.is_interrupted():
-        client.put_off.add(stop, returns=0)
+        client.deferred.add(stop, returns=0)
     else:
         stop()
 
@@ -205,10 +208,14 @@ def kill(actor: ActorHandle, *, no_restart: bool = True) -> None:
     _check_bool("no_restart", no_restart)
     actor._runtime.check_usable()
     current = actor._runtime
-    if current.lock._is_owned() and current.is_interrupted():
-        current.put_off.add(partial(kill, actor, no_restart=no_restart), returns=0)
-        return
-    current.kill_actor(actor._actor_id, actor._class_name, no_restart=no_restart)
+
+    def end() -> None:
+        current.kill_actor(actor._actor_id, actor._class_name, no_restart=no_restart)
+
+    if current.must_defer():
+        current.deferred.add(end, returns=0)
+    else:
+        end()
 
 
 def get_actor(name: str, namespace: str | None = None) -> ActorHandle:

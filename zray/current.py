@@ -435,7 +435,7 @@ def shutdown() -> None:
     with _lock:
         current = _runtime
         if current is not None and is_initialized():
-            current.put_off.finish()  # Later these calls would begin a session of their own.
+            current.deferred.finish()  # Later these calls would begin a session of their own.
         set_runtime(None)
         if current is not None:
             current.close(node_ends=_node is not None)

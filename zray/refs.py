@@ -12,7 +12,9 @@ import concurrent.futures
 import contextlib
 import contextvars
 import threading
+from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from zray import errors
@@ -20,8 +22,6 @@ from zray.client.awaits import awaited
 from zray.client.futures import future_of
 from zray.protocol.ids import OBJECT_ID_BYTES, is_guest, owner_of, return_number, task_of
 from zray.serialization import collector
-from zray.serialization.numbered import REF
-from zray.serialization.own_values import writers_of_refs
 from zray.serialization.reducers import reducers_of_refs
 
 if TYPE_CHECKING:
@@ -246,17 +246,7 @@ def _send(ref: ObjectRef[Any], refs: list[Any]) -> tuple[Any, ...]:
     return restore, (ref.id,) if found is None else (ref.id, found)
 
 
-def _write(ref: ObjectRef[Any], refs: list[Any]) -> bytes:
-    """Do the same without a pickler."""
-    ref.travel_in(refs)
-    found = ref.client.session.references.along(ref.key, len(refs))
-    if found is None:
-        return b"%bC\x10%b\x85R" % (REF, ref.id)
-    return b"%bC\x10%bB%b%b\x86R" % (REF, ref.id, len(found).to_bytes(4, "little"), found)
-
-
 reducers_of_refs[ObjectRef] = _send
-writers_of_refs[ObjectRef] = _write
 
 
 class ObjectRefGenerator(Generic[T]):
@@ -384,11 +374,10 @@ class RefSequence(Sequence[ObjectRef[T]]):
     zray.get(sequence) takes the values in bulk; sequence[i] is an ordinary ObjectRef.
     """
 
-    def __init__(self, client: Gets, batches: list[TaskBatch], chunk: int, count: int) -> None:
+    def __init__(self, client: Gets, batches: list[TaskBatch]) -> None:
         self.client = client
         self.batches = batches
-        self._chunk = chunk
-        self._count = count
+        *self._starts, self._count = accumulate((batch.count for batch in batches), initial=0)
         self._made: dict[int, ObjectRef[T]] = {}
 
     def __len__(self) -> int:
@@ -407,8 +396,8 @@ class RefSequence(Sequence[ObjectRef[T]]):
             raise IndexError(f"map has {self._count} refs")
         made = self._made.get(index)
         if made is None:
-            batch = self.batches[index // self._chunk]
-            number = self.client.watch_item(batch, index % self._chunk)
+            at = bisect_right(self._starts, index) - 1
+            number = self.client.watch_item(self.batches[at], index - self._starts[at])
             made = self._made[index] = ObjectRef(self.client, number)
         return made
 

@@ -10,7 +10,7 @@ import inspect
 import marshal
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import chain
+from itertools import chain, repeat
 from math import inf
 from operator import is_
 from types import FunctionType
@@ -25,19 +25,20 @@ from zray.client.runtime import STREAMING, Runtime
 from zray.method_arguments import fitting
 from zray.options.table import TaskOptions
 from zray.protocol.specs import TaskSpec
-from zray.protocol.task_names import head_for
 from zray.refs import ObjectRef
 from zray.serialization import constants
 from zray.serialization.reducers import dump_by_value
 from zray.session.batches import TaskClass
 
 if TYPE_CHECKING:
+    from zray.client.arguments import Arguments
     from zray.dag import FunctionNode
     from zray.serialization.made_anew import Family
 
 _VARIANTS_MAX = 256
 _NAMES_MAX = 32
 """So many names of a function's tasks are of kinds, it seems. With more each task has its own."""
+_NAME_LENGTH_MAX = 255
 _MARSHAL_VERSION = 2
 _OPTION_MODULES = ("zray.util.scheduling_strategies", "zray.util.placement_group")
 """Values of options that programs make anew for each call: their fields say all."""
@@ -80,11 +81,11 @@ def returns_of(given: Any, function: Any) -> int:
     return STREAMING if given == "streaming" else int(given)
 
 
-def _spreading(function: Callable[..., Any]) -> Callable[[tuple[Any, ...]], Any]:
-    """Return what calls `function` with the parts of its one argument."""
+def _spreading(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `function` for a map over several iterables, whose bulk items arrive as one tuple."""
 
-    def call(items: tuple[Any, ...]) -> Any:
-        return function(*items)
+    def call(*args: Any) -> Any:
+        return function(*args[0]) if len(args) == 1 else function(*args)
 
     for name in ("__name__", "__qualname__", "__module__", "__doc__"):
         setattr(call, name, getattr(function, name, None) or getattr(call, name))
@@ -158,7 +159,7 @@ def _sent(runtime: Runtime, function: Callable[..., Any], *, alone: bool) -> _Se
 def _whole(family: Family, values: tuple[Any, ...]) -> Any:
     """Return a function with the values that its code takes, for map(): items are arguments."""
     whole: Any = partial(family.function, *values)
-    whole.__qualname__ = family.qualname
+    whole.__name__, whole.__qualname__ = family.qualname.rpartition(".")[2], family.qualname
     return whole
 
 
@@ -255,15 +256,16 @@ class RemoteFunction(CalledWithOptions):
         """Return one whose tasks take their name along; None: they need a class of that name."""
         others = options.copy()
         name = others.pop("name")
-        head, key = head_for(name), key_of(others)
-        if head is None or key is None:
+        key = key_of(others)
+        is_usual = type(name) is str and name.isprintable() and 0 < len(name) <= _NAME_LENGTH_MAX
+        if key is None or not is_usual:
             return None
         unnamed = self._variants.get(("unnamed", key))
         if unnamed is None:
             unnamed = self._variant(("unnamed", key), self._options.merged(others), has_names=True)
         # What tasks take is learnt by name, and second runs are told from first ones by it.
         is_apart = unnamed._options.speculate or unnamed._options.learns
-        return None if is_apart else _Named(unnamed, name, head)
+        return None if is_apart else _Named(unnamed, name)
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
         """Submit one task; returns its ObjectRef (a list, a generator or None by num_returns).
@@ -273,18 +275,9 @@ class RemoteFunction(CalledWithOptions):
             SerializationError: the function or an argument cannot be pickled.
             UnschedulableError: no node could ever meet the resources asked for.
         """
-        return self._submit(args, kwargs, b"")
+        return self._submit(args, kwargs, "")
 
-    def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any], head: bytes) -> Any:
-        runtime = current.runtime_if_ready()
-        if runtime is not None and runtime.lock._is_owned() and runtime.is_interrupted():
-            return runtime.put_off.add(partial(self._submit, args, kwargs, head), self._returns)
-        if (
-            runtime is None
-            or runtime is not self._runtime
-            or runtime.captured_group is not self._group
-        ):
-            runtime = self._prepare()
+    def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any], name: str) -> Any:
         if kwargs:
             given = (len(args), *kwargs)
             if given not in self._fitting:
@@ -293,17 +286,49 @@ class RemoteFunction(CalledWithOptions):
                     self._fitting.add(given)
         elif not self._args_min <= len(args) <= self._args_max:
             inspect.signature(self._function).bind(*args)
-        returns = self._returns
+        runtime, returns = current.runtime_if_ready(), self._returns
+        if runtime is not None and runtime.lock._is_owned() and runtime.is_interrupted():
+            encoded = runtime.snapshot(args, kwargs)
+            return runtime.deferred.add(partial(self._submit_deferred, encoded, name), returns)
+        if (
+            runtime is None
+            or runtime is not self._runtime
+            or runtime.captured_group is not self._group
+        ):
+            runtime = self._prepare()
         assert self._task is not None
         task_class, values, _family = self._task
         if values:
             args = values + args
-        number = runtime.submit(task_class, args, kwargs, streaming=returns == STREAMING, head=head)
+        number = runtime.submit(task_class, args, kwargs, streaming=returns == STREAMING, name=name)
         if runtime.child_made is not None:
             runtime.child_made(number)
         if returns == 1:
             return ObjectRef(runtime, number)
         return refs_of(runtime, number, returns)
+
+    def _submit_deferred(self, encoded: Arguments, name: str) -> Any:
+        runtime, task_class = self._without_values()
+        number = runtime.submit(task_class, (encoded,), {}, name=name)
+        if runtime.child_made is not None:
+            runtime.child_made(number)
+        return refs_of(runtime, number, self._returns)
+
+    def _without_values(self) -> tuple[Runtime, TaskClass]:
+        """Return a task class that takes the caller's arguments and no closure values."""
+        runtime = current.runtime()
+        if runtime is not self._runtime or runtime.captured_group is not self._group:
+            self._prepare()
+        assert self._task is not None
+        task_class, values, family = self._task
+        if not values:
+            return runtime, task_class
+        assert family is not None
+        if self._spread_alone is None or self._spread_alone[0] is not values:
+            whole = RemoteFunction(_whole(family, values), self._options)
+            whole._has_names = self._has_names
+            self._spread_alone = values, whole
+        return self._spread_alone[1]._without_values()
 
     def bind(self, /, *args: Any, **kwargs: Any) -> FunctionNode:
         """Return a step of a graph that runs when its execute() is called."""
@@ -316,31 +341,17 @@ class RemoteFunction(CalledWithOptions):
 
         Of several iterables each task gets an item, and the shortest one ends it, as in map().
         """
-        if others:
-            self._check_map(1 + len(others))
-            calls = list(zip(items, *others, strict=False))
-            if any(isinstance(item, ObjectRef) for item in chain.from_iterable(calls)):
-                return [self.remote(*call) for call in calls]  # They get the values.
-            if self._spread is None:
-                self._spread = RemoteFunction(_spreading(self._function), self._options)
-            return self._spread.map(calls)
-        runtime = current.runtime_if_ready()
-        if (
-            runtime is None
-            or runtime is not self._runtime
-            or runtime.captured_group is not self._group
-        ):
-            runtime = self._prepare()
-        self._check_map(1)
-        assert self._task is not None
-        task_class, values, family = self._task
-        if values:
-            assert family is not None
-            if self._spread_alone is None or self._spread_alone[0] is not values:
-                whole = RemoteFunction(_whole(family, values), self._options)
-                self._spread_alone = values, whole
-            return self._spread_alone[1].map(items)
-        return runtime.submit_map(task_class, items)
+        self._check_map(1 + len(others))
+        if not others:
+            runtime, task_class = self._without_values()
+            return runtime.submit_map(task_class, items)
+        if self._spread is None:
+            self._spread = RemoteFunction(_spreading(self._function), self._options)
+        calls: Iterable[Any] = zip(items, *others, strict=False)
+        if all(isinstance(each, (Sequence, repeat)) for each in (items, *others)):
+            calls = list(calls)  # No user code can change one item while the next is read.
+        runtime, task_class = self._spread._without_values()
+        return runtime.submit_map(task_class, calls, spread=True)
 
     def _check_map(self, given: int) -> None:
         """Refuse a map() that gives each task so many arguments, where that can't be."""
@@ -418,17 +429,17 @@ class RemoteFunction(CalledWithOptions):
 
 
 class _Named(RemoteFunction):
-    """A function whose tasks have a name that few others have: see protocol/task_names.py.
+    """A function whose tasks have a name that few others have: it goes into the argument record.
 
     It is made for one call, mostly. For all else it becomes what it would have been at once.
     """
 
-    def __init__(self, unnamed: RemoteFunction, name: str, head: bytes) -> None:
-        self._unnamed, self._name, self._head = unnamed, name, head
+    def __init__(self, unnamed: RemoteFunction, name: str) -> None:
+        self._unnamed, self._name = unnamed, name
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
         """Submit one task, as any remote function does."""
-        return self._unnamed._submit(args, kwargs, self._head)
+        return self._unnamed._submit(args, kwargs, self._name)
 
     def __getattr__(self, attribute: str) -> Any:
         if "_options" not in vars(self):

@@ -14,10 +14,10 @@ from itertools import chain
 from typing import Any
 
 from zray.errors import RemoteProtocolError
+from zray.protocol.arguments import references_in_row
 from zray.protocol.ids import OBJECT_ID_BYTES, PROCESS_ID_BYTES, number_of, object_id, owner_of
 from zray.protocol.packing import unpackb
 from zray.protocol.specs import TaskSpec
-from zray.protocol.taken_refs import refs_taken
 
 from ..disk.ledger import Ledger, unpack_blob
 from .parts import Parts
@@ -106,7 +106,7 @@ def _without_arguments(record: bytes) -> list[Any] | None:
         return [kind, client, number, TaskSpec(*spec).name]
     if kind in ("tasks", "took"):
         row, kept = rest
-        refs = kept if kind == "took" else refs_taken(row, kept)
+        refs = kept if kind == "took" else references_in_row(row, kept)
         return ["tasks", client, row[0], row[1], row[2], refs]
     return [kind, client, *rest]
 

@@ -20,10 +20,10 @@ from typing import Any
 import msgpack
 
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
+from zray.protocol.arguments import references_in_row
 from zray.protocol.ids import object_id
 from zray.protocol.limits import EVENTS_BATCH_MAX, EVENTS_MAX, LINEAGE_BYTES_MAX
 from zray.protocol.specs import ActorSpec
-from zray.protocol.taken_refs import refs_taken
 
 from ..disk.engine import LmdbStore
 from ..disk.ledger import Ledger
@@ -366,7 +366,9 @@ class Catalog:
         records: list[bytes] = []
         for row, payload in zip(rows, payloads, strict=True):
             if is_alone and len(payload) >= _LONG_ARGUMENTS_BYTES * row[2]:
-                records.append(msgpack.packb(("took", client, row, refs_taken(row, payload))))
+                records.append(
+                    msgpack.packb(("took", client, row, references_in_row(row, payload)))
+                )
             else:
                 records.append(msgpack.packb(("tasks", client, row, payload)))
         return self._remember(job, records)

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Any
 
+from zray.protocol.arguments import calls_in, task_name
 from zray.protocol.limits import (
     EDGE_BACKLOG_BYTES_MAX,
     INLINE_BYTES_MAX,
@@ -20,7 +21,6 @@ from zray.protocol.limits import (
     WORTH_A_WORKER_US,
 )
 from zray.protocol.specs import TaskSpec
-from zray.protocol.task_names import calls_in, name_at
 from zray.records import define
 
 from ..capacity.placement import ANYWHERE, Where, read_where
@@ -224,7 +224,7 @@ class Range:
         if not self.task_class.has_names:
             return [(name, items)]
         calls = calls_in(self.payload)
-        return [(name_at(calls, item) or name, [item]) for item in items]
+        return [(task_name(calls, item) or name, [item]) for item in items]
 
     def head(self, high: int) -> Range:
         """Return [low, high) as a range of its own."""

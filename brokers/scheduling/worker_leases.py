@@ -3,8 +3,8 @@
 What    A client asks; it gets an idle worker, or waits for one that somebody else has, or
         is refused where no lease could end for it: then its tasks go through the queue. Queue and
         waiting clients take turns, so that neither starves. Who has a lease that others wait for
-        keeps it for a turn of a few milliseconds (zray/session/leases.py): giving it back after
-        each task would cost every task two messages and two wake-ups more.
+        keeps it for a turn of a few milliseconds (zray/session/worker_leases.py): giving it back
+        after each task would cost every task two messages and two wake-ups more.
 Never   takes a worker from its lessee by itself: it asks for it.
 """
 
@@ -72,14 +72,6 @@ class WorkerLeases:
         """Return whether this client has a lease of this worker."""
         worker = self._books.workers.get(process)
         return worker is not None and worker.state == LEASED and worker.lessee == client
-
-    def of(self, client: bytes) -> list[bytes]:
-        """Return the workers that this client has leased."""
-        return [
-            process
-            for process, worker in self._books.workers.items()
-            if worker.state == LEASED and worker.lessee == client
-        ]
 
     def client_died(self, client: bytes) -> None:
         """Nobody waits for it any more."""

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from zray.errors import RemoteProtocolError
+from zray.protocol.arguments import UNKNOWN_ITEM, references_in_batch
 from zray.protocol.ids import node_of, number_of, object_id, owner_of, task_of
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import unpackb
-from zray.protocol.taken_refs import SOME, taken_in_batch
 from zray.records import define
 
 STEPS_MAX = 200
@@ -188,7 +188,7 @@ class Lineage:
         elif batch is not None:
             first, _count, task_class, taken = batch
             step.kind, step.name = "task", notes.names.get((client, task_class), "")
-            refs = [*taken.get(number - first, ()), *taken.get(SOME, ())]
+            refs = [*taken.get(number - first, ()), *taken.get(UNKNOWN_ITEM, ())]
         step.takes_more = max(0, len(refs) - TAKES_MAX)
         for each in refs[:TAKES_MAX]:
             self._link(step, TAKES, each)
@@ -229,7 +229,7 @@ def _ids(client: bytes, refs: Any) -> Iterator[bytes]:
     """Yield the ids of refs: keys of a client's own and of others, or the arguments themselves."""
     if isinstance(refs, bytes):
         try:
-            for _item, ids in taken_in_batch(refs, is_map=False):
+            for _item, ids in references_in_batch(refs, is_map=False):
                 yield from ids
         except RemoteProtocolError:
             return  # What it took can't be read: the task has failed on it as well.

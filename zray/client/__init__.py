@@ -10,7 +10,8 @@ Never   starts a node, or imports one.
     awaits.py        futures of asyncio, for refs
     futures.py       of concurrent.futures, for refs
     arguments.py     of a call, on their way out
-    parcels.py       those of many calls in one object
+    slab.py          one shared object for the mid-sized arguments of many calls
+    maps.py          the items of f.map()
     environments.py  what a task has around it, as variables of its process
     sent_files.py    folders and modules that go there
     groups.py        what a process knows of placement groups when it submits
@@ -27,7 +28,7 @@ Never   starts a node, or imports one.
     execution.py     one run of user code in a worker
     origins.py       what was made of what, for the lineage
     metrics.py       users' own figures, until the node is told
-    put_off.py       calls that a finalizer or a handler makes in the middle of our own work
+    deferred.py      calls that a finalizer or a handler makes in the middle of our own work
     report.py        what a process says of itself when its node asks
     logs.py          what workers print, at the driver
     progress.py      progress bars of many processes, at the driver

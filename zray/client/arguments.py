@@ -1,186 +1,156 @@
-"""The arguments of a call on their way out.
+"""Turns the arguments of a call into an argument record (zray/protocol/arguments.py).
 
-What    References at top level become values where the call runs; the rest is bytes, in a message
-        or, where it is much, in shared memory.
-Never   waits for an outcome: whoever submits the call sees to that.
+Encoding depends on each argument's type. It may run user code, so it takes no lock. Placement
+depends on the size of the pickled values: they go into the message, into a slab that several calls
+share, or into an object of their own. After placement the record is a snapshot: it no longer
+refers to the caller's memory.
 """
 
 from __future__ import annotations
 
-import pickle
-from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from zray.client.parcels import PART_BYTES_MIN, Parcels
-from zray.protocol import outcome
-from zray.protocol.ids import object_id
-from zray.protocol.limits import INLINE_BYTES_MAX
-from zray.protocol.pickles import ONE_NONE
+from zray.client.slab import Slab, share_extent
+from zray.errors import SerializationError
+from zray.protocol.arguments import ArgumentRecord, Entry, Position, StoredValues
+from zray.protocol.limits import INLINE_BYTES_MAX, SLAB_PART_BYTES_MIN
 from zray.refs import ObjectRef
 from zray.serialization import arrays, blob
-from zray.serialization.calls import encode_call, small_call
-from zray.serialization.own_values import PLAIN, pickled_call
-from zray.session.shared_argument import ONLY, SharedArguments, Slots
+from zray.serialization.blob import PLAIN
 
 if TYPE_CHECKING:
     from zray.client.gets import Gets
-    from zray.session.references import Key
+    from zray.session.dependency_resolver import RefArgs
 
-_dumps = pickle.dumps
+_new = tuple.__new__
 
 
 class Arguments:
-    """Arguments as bytes, the refs they need filled in, and what must stay alive."""
+    """The encoded arguments of one call.
 
-    __slots__ = ("blob", "inside", "keep", "slots")
-
-    def __init__(self, data: bytes, slots: Slots | None, keep: list[Any] | None) -> None:
-        self.blob = data
-        self.slots = slots
-        self.keep = keep
-        self.inside: Sequence[ObjectRef[Any]] = ()
-        """Refs that are part of a value: what runs gets them as they are."""
-
-    @property
-    def refs(self) -> tuple[Key, ...]:
-        """All refs among the arguments, by their keys."""
-        return (*(self.slots or ()), *(ref.key for ref in self.inside))
-
-
-def arguments_of(parcels: Parcels, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
-    """Encode arguments.
-
-    Args:
-        parcels: where those of middle size go.
-        args: positional ones.
-        kwargs: the others.
+    A deferred call passes an instance as its only argument, because it has encoded them already.
     """
-    runtime = parcels.runtime
-    if len(args) == 1 and not kwargs:
-        (only,) = args
-        if type(only) is ObjectRef and only.client is runtime:
-            return Arguments(ONE_NONE, {only.key: ONLY}, [only])
-        if type(only) is arrays.array_type:
-            small = small_call(only)
-            if small is not None:
-                return Arguments(small, None, None)
-        if not isinstance(only, ObjectRef):
-            # As encode_call() does, for two thirds.
-            own = pickled_call(only) if type(only).__module__ == "__main__" else None
-            if own is None:
-                return _packed(parcels, encode_call(args, kwargs), None, None)
-            if len(own) > PART_BYTES_MIN:
-                return arguments_in(parcels, own)
-            return Arguments(own, None, None)
-    slots: Slots | None = None
-    keep: list[Any] | None = None
-    is_plain = True
-    left: list[Any] = []
-    """Positional arguments without the refs."""
-    given: Iterable[tuple[Any, Any]] = enumerate(args)
-    for place, value in (*given, *kwargs.items()) if kwargs else given:
-        if type(value) in PLAIN:
+
+    __slots__ = ("encoded", "entries", "keep", "ref_args")
+
+    def __init__(self) -> None:
+        self.encoded: blob.Encoded
+        """The arguments that have no entry. Its buffers may be the caller's own memory."""
+        self.entries: dict[Position, Entry] = {}
+        self.ref_args: RefArgs = {}
+        """The references that the dependency resolver must turn into entries."""
+        self.keep: list[Any] = []
+        """The references that must stay alive until the call has finished."""
+
+    @staticmethod
+    def of(encoded: blob.Encoded) -> Arguments:
+        """Return arguments that have no entries."""
+        arguments = Arguments()
+        arguments.encoded = encoded
+        return arguments
+
+    def snapshot(self) -> Arguments:
+        """Copy the caller's buffers, for a call that is placed later."""
+        self.encoded = self.encoded.copied()
+        return self
+
+    def place(
+        self, client: Gets, slab: Slab | None = None, *, is_task: bool = False, name: str = ""
+    ) -> ArgumentRecord:
+        """Write the values where their size puts them, and return the record."""
+        encoded, session = self.encoded, client.session
+        nested: dict[bytes, bytes | None] = {}
+        if encoded.refs:
+            self.keep += encoded.refs
+            with client.lock:
+                for ref in encoded.refs:
+                    session.references.share(ref.key)
+                    # The node pins these objects as long as it may have to run the task again.
+                    if is_task and (object_id := ref.id) not in session.actors.routes:
+                        nested[object_id] = None
+        stored = None
+        if slab and encoded.nbytes > (SLAB_PART_BYTES_MIN if is_task else INLINE_BYTES_MAX):
+            stored = slab.write(encoded)
+        if stored is None:
+            if encoded.nbytes <= INLINE_BYTES_MAX:
+                return _new(ArgumentRecord, (blob.to_bytes(encoded), self.entries, nested, name))
+            stored = _store(client, encoded)
+        values, holder = stored
+        self.keep.append(holder)
+        return _new(ArgumentRecord, (values, self.entries, nested, name))
+
+
+def encode_arguments(client: Gets, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
+    """Encode the arguments of a call.
+
+    Raises:
+        SerializationError: an argument cannot be pickled.
+    """
+    arguments = Arguments()
+    ref_args = arguments.ref_args
+    found_arrays: dict[Position, Any] = {}
+    needs_pickler = False
+    positional: Any = list(args)
+    named: Any = kwargs and {**kwargs}
+    given: Any = (*enumerate(args), *kwargs.items()) if kwargs else enumerate(args)
+    for position, value in given:
+        kind = type(value)
+        if kind in PLAIN:
             continue
-        if not isinstance(value, ObjectRef):
-            is_plain = False
-            continue
-        if value.client is not runtime:
-            value.check_session(runtime)
-        if slots is None or keep is None:
-            slots, keep, left = {}, [], list(args)
-            kwargs = kwargs and {**kwargs}
-        key = value.key
-        slots[key] = (*slots[key], place) if key in slots else (place,)
-        keep.append(value)
-        if isinstance(place, str):
-            kwargs[place] = None
+        if isinstance(value, ObjectRef):
+            if value.client is not client:
+                value.check_session(client)
+            ref_args.setdefault(value.key, []).append(position)
+            arguments.keep.append(value)
+            (positional if type(position) is int else named)[position] = None
+        elif kind is arrays.array_type or (arrays.learn() and kind is arrays.array_type):
+            found_arrays[position] = value
+        elif isinstance(value, Arguments):
+            return value
         else:
-            left[place] = None
-    if slots is not None:
-        args = tuple(left)
-        if is_plain:
-            data = _dumps([args, kwargs] if kwargs else args, 5)
-            if len(data) <= INLINE_BYTES_MAX:
-                return Arguments(data, slots, keep)
-    return _packed(parcels, encode_call(args, kwargs), slots, keep)
+            needs_pickler = True
+    # An array stays in the pickle if another argument might contain it.
+    if found_arrays and not needs_pickler:
+        arguments.entries = _array_entries(found_arrays)
+        needs_pickler = not arguments.entries
+        for position in arguments.entries:
+            (positional if type(position) is int else named)[position] = None
+    call = [tuple(positional), named] if kwargs else tuple(positional)
+    arguments.encoded = _pickle(call) if needs_pickler else blob.pickled(call)
+    return arguments
 
 
-def with_shared(runtime: Gets, args: tuple[Any, ...], shared: SharedArguments) -> bytes | None:
-    """Return the arguments of a call that takes the objects which some before it took.
-
-    None: it is not as simple.
-
-    Args:
-        runtime: the session's.
-        args: positional, and all that there are.
-        shared: what is known of calls that began with the same ref.
-    """
-    others: list[Any] = list(args)
-    count = len(args)
-    for place, key in shared.places:
-        ref = args[place] if place < count else None
-        if type(ref) is not ObjectRef or ref.key != key or ref.client is not runtime:
-            return None
-        others[place] = None
-    for value in others:
-        if type(value) not in PLAIN:
-            return None
-    data = _dumps(tuple(others), 5)
-    return shared.with_others(data, runtime.results) if len(data) <= PART_BYTES_MIN else None
+def _array_entries(found: dict[Position, Any]) -> dict[Position, Entry]:
+    """Return an entry for each array, or none if they are large, repeated or need a pickle."""
+    entries: dict[Position, Entry] = {}
+    nbytes = 0
+    if len(found) > 1 and len(set(map(id, found.values()))) < len(found):
+        return {}
+    for position, array in found.items():
+        nbytes += array.nbytes
+        encoded = blob.encode_array(array) if nbytes <= SLAB_PART_BYTES_MIN else None
+        if encoded is None:
+            return {}
+        entries[position] = (None, blob.to_bytes(encoded))
+    return entries
 
 
-def arguments_in(parcels: Parcels, data: bytes) -> Arguments:
-    """Return plain arguments that are pickled already, as arguments_of() does."""
-    return _packed(parcels, blob.Encoded(data, (), (), len(data)), None, None)
+def _pickle(call: Any) -> blob.Encoded:
+    try:
+        return blob.encode(call)
+    except SerializationError as error:
+        if error.__cause__ is None:
+            raise
+        from zray.serialization.inspect import refusal
+
+        args, kwargs = (call, {}) if type(call) is tuple else call
+        parts = {"args": args, "kwargs": kwargs}
+        raise refusal(parts, "an argument", error.__cause__) from error.__cause__
 
 
-def _packed(
-    parcels: Parcels,
-    encoded: blob.Encoded,
-    slots: Slots | None,
-    keep: list[Any] | None,
-) -> Arguments:
-    """Write arguments to where they go with such a size."""
-    runtime, nbytes = parcels.runtime, encoded.nbytes
-    if encoded.refs:
-        keep = [*(keep or ()), *encoded.refs]
-        with runtime.lock:
-            for ref in encoded.refs:
-                runtime.session.references.share(ref.key)
-    if nbytes > PART_BYTES_MIN and parcels.takes(nbytes):
-        data, holder = parcels.write(encoded)
-        packed = Arguments(data, slots, [*keep, holder] if keep else [holder])
-    elif nbytes <= INLINE_BYTES_MAX:
-        packed = Arguments(blob.to_bytes(encoded), slots, keep)
-    else:
-        packed = in_shared_memory(runtime, encoded, slots, keep)
-    if encoded.refs:
-        packed.inside = encoded.refs
-    return packed
-
-
-def in_shared_memory(
-    runtime: Gets,
-    encoded: blob.Encoded,
-    slots: Slots | None,
-    keep: list[Any] | None,
-) -> Arguments:
-    """Write what is beyond the inline limit into shared memory, as one object."""
-    return with_object(runtime, (*runtime.objects.write(encoded), encoded.nbytes), slots, keep)
-
-
-def with_object(
-    runtime: Gets,
-    place: tuple[int, int, int],
-    slots: Slots | None = None,
-    keep: list[Any] | None = None,
-) -> Arguments:
-    """Make arguments an object that were written to such a place."""
-    with runtime.lock:
-        number = runtime.session.tasks.take_numbers()
-        holder: ObjectRef[Any] = ObjectRef(runtime, number)
-        runtime.objects.adopt(number, *place)
-        runtime.session.references.share(number)
-        found = runtime.results[number]
-    data = outcome.arguments(b"", {"": (object_id(runtime.process, number), found)})
-    return Arguments(data, slots, [*(keep or ()), holder])
+def _store(client: Gets, encoded: blob.Encoded) -> tuple[StoredValues, ObjectRef[Any]]:
+    """Write values into an object of their own; return its location and a reference to it."""
+    offset, extent_bytes = client.objects.write(encoded)
+    with client.lock:
+        holder = share_extent(client, offset, extent_bytes, encoded.nbytes)
+        return StoredValues(holder.id, client.results[holder.key]), holder

@@ -38,7 +38,6 @@ from zray.net.zmtp import Message
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import JOB_VARIABLE, task_number_of
 from zray.protocol.limits import BLOCKED_AFTER_S, LEASED_IN_CLUSTER_US, WORKER_START_TIMEOUT_S
-from zray.protocol.units import CPU, RESOURCE_UNITS
 from zray.serialization.exceptions import encode_exception
 from zray.session.references import Key
 from zray.session.session import Session
@@ -151,14 +150,10 @@ class Client(Sender):
         patiently(partial(self.peers.connect_node, self.welcome["endpoint"]), patience_s)
         self.peers.forward = self._forward
         self.session = Session(self.process, self.node, _error_outcome)
-        self.session.tasks.leases.threads = self.turns.waiting
-        rounds, leases = self.session.tasks.rounds, self.session.tasks.leases
-        leases.cpus = self.welcome["resources"].get(CPU, 0) / RESOURCE_UNITS
-        rounds.is_awaited = lambda: threading.current_thread() is not self.thread
         if self.role == "driver":
-            self.allow_rounds()
+            self.allow_pipelining()
         if self.welcome["in_cluster"]:
-            rounds.longest_us = leases.backlog_us = LEASED_IN_CLUSTER_US
+            self.session.tasks.leases.backlog_us = LEASED_IN_CLUSTER_US
         self.lock.mend = self.session.mend
         self.unsent: tuple[Sized, ...] = (
             *self.session.gathered,
@@ -174,9 +169,9 @@ class Client(Sender):
         self.lifeline_rules[messages.RECLAIM_STORE] = self._reclaim_store
         self.lifeline_rules[messages.RECALL] = self._recall
 
-    def allow_rounds(self) -> None:
-        """Lease workers for rounds of tasks. No task does: others like it need these workers."""
-        self.session.tasks.rounds.resources = self.welcome["resources"]
+    def allow_pipelining(self) -> None:
+        """Let several tasks at a time use leases. A task may not: its siblings need the workers."""
+        self.session.tasks.leases.capacity = self.welcome["resources"]
 
     @property
     def job(self) -> bytes:
@@ -406,9 +401,6 @@ class Client(Sender):
             self.flush()
         if self.turns.waiting:
             self.turns.news(self.session.results)
-        tasks = self.session.tasks
-        if tasks.leases.is_free and tasks.open and not (arrived or self.turns.in_turn):
-            self.flush()  # Else who goes on in turn has more to send, and does.
         if error is not None:
             raise error
 
@@ -521,14 +513,14 @@ class Client(Sender):
     def _recall(self, message: list[Any]) -> None:
         with self.lock:
             busy = time.monotonic() - self.background.last_flush < _BUSY_S
-            self.session.tasks.leases.recalled(message[3], busy=busy)
+            self.session.tasks.leases.revoked(message[3], busy=busy)
         self.background.obeyed()
         self.flush()
 
     # -- the end -------------------------------------------------------------------------------
 
-    def begin_put_off(self) -> None:
-        """Begin what finalizers and handlers have called in the middle of our work."""
+    def run_duties(self, now: float) -> None:
+        """Do the periodic work of a subclass, in the background thread or the program's loop."""
 
     def is_interrupted(self) -> bool:
         """Whether a finalizer or handler calls us in the middle of our own work in this thread.

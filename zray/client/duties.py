@@ -17,12 +17,12 @@ from zray.protocol import frames
 from zray.protocol.limits import (
     LEASE_IDLE_S,
     LEASE_TURN_S,
-    LINE_S,
     LINGER_MAX_US,
     LINGER_US,
     QUIET_US,
     RECONCILE_GRACE_S,
     RELEASE_LINGER_S,
+    TICK_S,
 )
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class _Client(Protocol):
     def flush(self) -> None: ...
     def read_all(self, messages_max: int) -> bool: ...
     def _obey(self) -> None: ...
-    def begin_put_off(self) -> None: ...
+    def run_duties(self, now: float) -> None: ...
     def node_lost(self, reason: str) -> None: ...
     def thread_failed(self, error: BaseException) -> None: ...
 
@@ -101,8 +101,8 @@ class Duties:
         self._due_at: float | None = None
         self._looks_again_at: float | None = None
         self._turn_ends_at: float | None = None
-        self._line_at: float | None = None
-        """When to look at the line for a lease, and at tasks that linger."""
+        self._tick_at: float | None = None
+        """When the dependency resolver needs its next tick."""
         self._last_sweep = 0.0
 
     # -- what callers ask for ------------------------------------------------------------------
@@ -150,8 +150,8 @@ class Duties:
         if leases.turn_runs and self._turn_ends_at is None:
             self._turn_ends_at = time.monotonic() + LEASE_TURN_S
             self.client.wake.set()
-        if session.wants_look and self._line_at is None:
-            self._line_at = time.monotonic() + LINE_S
+        if session.needs_tick and self._tick_at is None:
+            self._tick_at = time.monotonic() + TICK_S
             self.client.wake.set()
 
     def reconcile_when_due(self) -> None:
@@ -186,8 +186,8 @@ class Duties:
         if self.client.inbox.is_short:
             return _SHORT_MS
         due_s = self._linger_s if self.armed else math.inf
-        if self._line_at is not None:
-            return min(due_s, LINE_S) * 1000
+        if self._tick_at is not None:
+            return min(due_s, TICK_S) * 1000
         if self._turn_ends_at is not None:
             return min(due_s, LEASE_TURN_S) * 1000
         if self.reconcile_at is not None:
@@ -212,7 +212,7 @@ class Duties:
     def duties(self) -> None:
         """Do what is due by now."""
         client, now = self.client, time.monotonic()
-        client.begin_put_off()
+        client.run_duties(now)
         if client.inbox.is_short:
             client.inbox.retry()
         session = client.session
@@ -221,10 +221,10 @@ class Duties:
             with client.lock:
                 session.tasks.leases.end_turn()
             client.flush()
-        if self._line_at is not None and now >= self._line_at:
+        if self._tick_at is not None and now >= self._tick_at:
             with client.lock:
-                session.look()
-            self._line_at = now + LINE_S if session.wants_look else None
+                session.resolver.tick()
+            self._tick_at = now + TICK_S if session.needs_tick else None
             client.flush()
         if self._due_at is not None and now >= self._due_at:
             self._due_at = None

@@ -43,6 +43,7 @@ class GatewayRuntime(Runtime):
         """Refuse to serve an object: other actors are refused with their classes."""
         _refuse(f"{details['class']} would be an actor")
 
+    sends_data_only = True
     call_actor = Runtime.call_with_data
 
     def call_packed(
@@ -50,7 +51,7 @@ class GatewayRuntime(Runtime):
     ) -> int:
         """Call an actor with data: in the message, since its node takes no objects of ours."""
         check_size(data)
-        return self._send_call(route, method, returns, data, None, leaves=False, **rest)
+        return self._send_call(route, method, returns, data, leaves=False, **rest)
 
     def request(self, kind: int, *fields: Any) -> Any:
         """Ask the node, unless it is for a change."""

@@ -38,27 +38,6 @@ _stored_location = lru_cache(maxsize=1024)(outcome.stored_location)
 """An object is read more than once, or its extent soon is another's of the same size."""
 
 
-class OpenParcel:
-    """An object that many calls share, which stays where it is until gone() is called.
-
-    Args:
-        identity: its id.
-        beginning: of the arguments that lie in it: see outcome.parts_of().
-        view: its bytes, read-only.
-        gone: gives it up.
-    """
-
-    __slots__ = ("beginning", "gone", "identity", "view")
-
-    def __init__(
-        self, identity: ObjectId, beginning: bytes, view: memoryview, gone: Callable[[], None]
-    ) -> None:
-        self.identity = identity
-        self.beginning = beginning
-        self.view = view
-        self.gone = gone
-
-
 class _Client(Protocol):
     """What objects use of their client."""
 
@@ -182,10 +161,13 @@ class Objects:
             raise
         return offset, extent_bytes
 
-    def reserve(self, nbytes: int) -> tuple[int, int]:
-        """Return an extent of ours to write to: (offset, bytes of the extent)."""
+    def reserve(self, nbytes: int) -> tuple[int, int] | None:
+        """Return an extent in memory to write to, as (offset, bytes); None if the store is full."""
         offset, extent_bytes, fresh = self.extents.take(nbytes)
         try:
+            if offset >= ON_DISK:
+                self.extents.give_up()
+                return None
             if fresh:
                 self.segment.commit(offset, extent_bytes)
         except BaseException:
@@ -265,47 +247,39 @@ class Objects:
         found: bytes,
         *,
         writable: bool = False,
-        decode: Callable[..., Any] = blob.decode,
     ) -> Any:
-        """Return the value of an outcome, as `decode` reads it; raises it where it is an error."""
+        """Return the value of an outcome; raises it where it is an error."""
         tag = found[0]
         if tag == _STORED or tag == outcome.ELSEWHERE:
-            return self._read(key, found, writable, decode)
+            return self._read(key, found, writable)
         if tag == outcome.PICKLE or tag == outcome.BLOB:
-            return decode(found, writable=writable)
+            return blob.decode(found, writable=writable)
         if tag == outcome.ERROR:
             raise self.error(key, found)
         if tag == outcome.HOLDING:
-            return self.value(key, outcome.held(found)[1], writable=writable, decode=decode)
+            return self.value(key, outcome.held(found)[1], writable=writable)
         raise errors.InternalError(f"an outcome of kind {tag} reached a reader")
 
-    def value_again(
-        self, key: Key, found: bytes, writable: bool, decode: Callable[..., Any]
-    ) -> Any:
+    def value_again(self, key: Key, found: bytes, writable: bool) -> Any:
         """Return what value() does of a STORED outcome, where the same will be asked for soon."""
         kept = self.kept_views.pop(key, None)
         view = None if kept is None else kept.again()
         if view is None:
             found, gone = self._in_use(key, found)
             if gone is None:
-                return self.value(key, found, writable=writable, decode=decode)
+                return self.value(key, found, writable=writable)
             view = self._view(found, gone)
             kept = self.segment.readers.kept(view)
-            if kept is not None:
-                kept.read = blob.reader(view)
-        if kept is None or kept.read is None or writable or decode is not blob.decode:
-            value = decode(view, writable=writable)
-        else:
-            value = kept.read(view)
+        value = blob.decode(view, writable=writable)
         if kept is not None:
             self.kept_views[key] = kept
         return value
 
-    def _read(self, key: Key, found: bytes, writable: bool, decode: Callable[..., Any]) -> Any:
+    def _read(self, key: Key, found: bytes, writable: bool) -> Any:
         found, gone = self._in_use(key, found)
         if gone is None:
-            return self.value(key, found, writable=writable, decode=decode)
-        return decode(self._view(found, gone), writable=writable)
+            return self.value(key, found, writable=writable)
+        return blob.decode(self._view(found, gone), writable=writable)
 
     def _view(self, found: bytes, gone: Callable[[], None]) -> memoryview:
         offset, nbytes = _stored_location(found)
@@ -330,28 +304,6 @@ class Objects:
         finally:
             gone()
 
-    def open_parcel(self, key: Key, identity: ObjectId, found: bytes) -> OpenParcel | None:
-        """Keep in place an object in which calls have their arguments; None: it is not here now.
-
-        Args:
-            key: of the object, held by the caller, who calls gone() of the result once.
-            identity: its id.
-            found: where it lies, as the messages say that name its parts.
-        """
-        client = self.client
-        with client.lock:
-            place = client.session.results.get(key)
-            if place is None or place[0] != _STORED:
-                return None  # Memory is short. The next call brings it back, or waits for it.
-            gone = client.session.references.view_opened(key)
-        try:
-            offset, nbytes = _stored_location(place)
-            view = self.segment.readable(offset, nbytes)
-            return OpenParcel(identity, outcome.parts_of(identity, found), view, gone)
-        except BaseException:
-            gone()
-            raise
-
     def _in_use(self, key: Key, found: bytes) -> tuple[bytes, Callable[[], None] | None]:
         """Return where an object lies, which it does until the function is called.
 
@@ -369,15 +321,6 @@ class Objects:
             if found[0] != outcome.ELSEWHERE:
                 return found, None
             self.await_key(key)
-
-    def view_again(self, buffer: memoryview) -> memoryview | None:
-        """Return what a buffer of a value that was read here held when it came, as another view.
-
-        None where the buffer is small, or not in shared memory.
-        """
-        if self._segment is None or len(buffer) < INLINE_BYTES_MAX:
-            return None
-        return self._segment.readers.view_again(buffer)
 
     def error(self, key: Key, found: bytes) -> BaseException:
         """Return what an outcome that is an error raises."""

@@ -2,7 +2,7 @@
 
 What    Which refs a call, an actor or a leased task takes, and what each run in a worker has
         submitted. The notes leave together half a second after the first of them, and when somebody
-        asks. Tasks that the node queues bring it with their arguments (protocol/taken_refs.py).
+        asks. Tasks that the node queues bring it with their arguments (protocol/arguments.py).
 Never   keeps a ref, or lets a call wait: what does not fit is dropped and counted.
 Spec    docs/explanation/architecture.md, "The GCS and lineage".
 """
@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from zray.protocol import messages
+from zray.protocol.arguments import references_in_batch
 from zray.protocol.ids import object_id
 from zray.protocol.limits import (
     EVENTS_LINGER_S,
@@ -23,7 +24,6 @@ from zray.protocol.limits import (
     ORIGINS_UNSENT_MAX,
 )
 from zray.protocol.packing import packb
-from zray.protocol.taken_refs import taken_in_batch
 
 if TYPE_CHECKING:
     from zray.client.execution import Execution
@@ -98,7 +98,7 @@ class Origins:
         if batch.count == 1 and len(payload) <= ORIGINS_NOTE_BYTES_MAX:
             self._add((batch.first, class_number, payload))  # Whoever reads it looks for the refs.
         elif batch.count == 1 or not self.is_crowded():
-            for item, refs in taken_in_batch(payload, is_map=False):
+            for item, refs in references_in_batch(payload, is_map=False):
                 self.called(batch.first + item, class_number, refs)
 
     def submits(self, execution: Execution, children: list[int]) -> None:

@@ -12,7 +12,6 @@ import linecache
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any
@@ -74,7 +73,6 @@ def state_of(runtime: Runtime, about: bytes | None, details: Details | None) -> 
     if details is not None:
         found.update(details(threads, about is not None))
     with runtime.lock:
-        runtime.session.now = time.monotonic()
         found["held"] = account.held(runtime.session, ROWS_MAX)
         if about:
             found["about"] = account.about(runtime.session, about)

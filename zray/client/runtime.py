@@ -7,6 +7,7 @@ Never   polls a socket itself: that is Client.
 from __future__ import annotations
 
 import pickle
+import sys
 import time
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
@@ -14,49 +15,39 @@ from functools import partial
 from typing import Any
 
 from zray import errors
-from zray.client.arguments import (
-    Arguments,
-    arguments_in,
-    arguments_of,
-    in_shared_memory,
-    with_shared,
-)
+from zray.client.arguments import Arguments, encode_arguments
 from zray.client.connection import Client
+from zray.client.deferred import DeferredCalls
 from zray.client.execution import Execution
 from zray.client.gets import Gets
+from zray.client.maps import MapEncoder, MapResults
 from zray.client.metrics import Metrics
 from zray.client.origins import Origins
-from zray.client.parcels import PART_BYTES_MIN, Parcels
-from zray.client.put_off import PutOff
+from zray.client.slab import Slab
 from zray.client.unheard import UnheardErrors
 from zray.host.freed_memory import keep_freed_memory
 from zray.net.endpoints import ipc_endpoint
 from zray.options.feasibility import infeasible
 from zray.protocol import messages, outcome
+from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import number_of, object_id, owner_of, task_number_of
-from zray.protocol.limits import INLINE_BYTES_MAX, MAP_CHUNK_TASKS
-from zray.protocol.pickles import ONE_NONE
+from zray.protocol.limits import INLINE_BYTES_MAX, SLAB_PART_BYTES_MIN
 from zray.protocol.specs import ActorSpec
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
 from zray.serialization import blob
+from zray.serialization.blob import PLAIN
 from zray.serialization.exceptions import encode_exception
 from zray.serialization.functions import export
-from zray.serialization.list_items import item_of
 from zray.serialization.made_anew import Families
-from zray.serialization.own_values import PLAIN
 from zray.session.batches import TaskBatch, TaskClass
-from zray.session.references import Key
+from zray.session.dependency_resolver import RefArgs
 from zray.session.routes import ActorCall, ActorRoute
-from zray.session.shared_argument import ONLY, Slots
-from zray.signals.interruptions import REENTRANT
+from zray.signals.interruptions import REENTRANT, is_within_another_call
 from zray.signals.locks import whole
 
 STREAMING = -1
 _dumps = pickle.dumps
-_loads = pickle.loads
-_ELSEWHERE = outcome.ELSEWHERE
-_PICKLE = outcome.PICKLE
 _HEAP_SHARE = 32
 """A driver gets thousands of small values at a time. Of the memory that they took its heap keeps
 so small a part of the store's size: a hundredth of the machine's memory."""
@@ -71,8 +62,22 @@ def _killed(actor: bytes, class_name: str) -> bytes:
     return outcome.error(encode_exception(error, where="zray.kill"))
 
 
+def _plain_call(args: tuple[Any, ...], kwargs: dict[str, Any], bytes_max: int) -> bytes | None:
+    """Return the packed record of small, plain arguments; None for any others.
+
+    This fast path gives the same bytes as encode_arguments() and place() in a fifth of the time.
+    """
+    for value in (*args, *kwargs.values()) if kwargs else args:
+        if type(value) not in PLAIN:
+            return None
+    data = _dumps([args, kwargs] if kwargs else args, 5)
+    return data if len(data) <= bytes_max else None
+
+
 class Runtime(Gets):
     """A connected process: the client plus the meaning of values."""
+
+    sends_data_only = False
 
     def __init__(
         self, directory: str, process: bytes, role: str, details: dict[str, Any] | None = None
@@ -80,6 +85,7 @@ class Runtime(Gets):
         super().__init__(directory, process, role, details)
         keep_freed_memory(self.objects.capacity_bytes // _HEAP_SHARE if role == "driver" else 0)
         self.errors = UnheardErrors()
+        self.session.resolver.clock = time.monotonic
         self.is_elsewhere = role == "driver" and self.welcome["role"] == "client"
         """Whether its node is its own, and ends with it, while the cluster goes on."""
         self.namespace = ""
@@ -92,14 +98,13 @@ class Runtime(Gets):
         """In a worker: the placement group, as messages name it, that what runs here submits to."""
         self._exported: dict[bytes, bool] = {}
         self.families = Families()
-        self.put_off = PutOff(self)
+        self.deferred = DeferredCalls(self)
         self.origins = Origins(self)
         self.metrics = Metrics(self)
         self.on_due = self.tell_notes
         self.session.on_cancel_asked = self._cancel_asked
         self.session.tasks.leases.took_refs = self.origins.leased
-        self.parcels = Parcels(self)
-        self._shared = self.session.taken.shared
+        self.slab = None if self.welcome["in_cluster"] else Slab(self)
         # The successor of a lost node runs tasks of its workers again, with what is in their
         # arguments. What lay in that node's memory is gone.
         if role == "driver" or not self.welcome["in_cluster"]:
@@ -107,7 +112,7 @@ class Runtime(Gets):
             self.session.references.trusts_node = True
         self._left = self.session.references.unheard.left
         self.unsent += (self.abandoned_batches, self.abandoned_streams, self._left)
-        self.session.tasks.split_values = item_of
+        self.session.tasks.split_values = MapResults().item
         self.objects.await_key = lambda key: self.await_keys([key], None)
         self.lifeline_rules[messages.LIVES_OVER] = self._lives_over
         self.execution: Callable[[], Execution | None] | None = None
@@ -120,9 +125,36 @@ class Runtime(Gets):
         """In a worker: called with the number of each task or call that user code submits (a map:
         the negative of each batch's), for recursive cancels."""
 
-    def begin_put_off(self) -> None:
-        """Begin what finalizers and handlers have called in the middle of our work."""
-        self.put_off.begin()
+    def run_duties(self, now: float) -> None:
+        """Submit deferred calls, and free an idle slab."""
+        self.deferred.begin()
+        if self.slab is not None:
+            self.slab.close_if_unused(now)
+
+    def must_defer(self) -> bool:
+        """Return whether a call must join the deferred calls; if not, wait until they are sent."""
+        if self.lock._is_owned() and self.is_interrupted():
+            return True
+        if self.deferred.calls:
+            # A handler must not wait: its thread may hold a lock that the deferred calls need.
+            if is_within_another_call(sys._getframe(1)):
+                return True
+            self.deferred.drain()
+        return False
+
+    def snapshot(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        route: ActorRoute | None = None,
+        method: str | bytes = "",
+    ) -> Arguments:
+        """Encode the arguments of a deferred task, or of a deferred call on ``route``."""
+        if route is not None and (route.data_only or self.sends_data_only):
+            from zray.client.data_calls import data_arguments  # Few programs need it.
+
+            return Arguments.of(blob.Encoded.of_data(data_arguments(method, args, kwargs)))
+        return encode_arguments(self, args, kwargs).snapshot()
 
     def refuse_reentry(self) -> None:
         """Raise where a finalizer or handler has come in the middle of our work in this thread.
@@ -181,97 +213,38 @@ class Runtime(Gets):
         kwargs: dict[str, Any],
         *,
         streaming: bool = False,
-        head: bytes = b"",
+        name: str = "",
     ) -> int:
-        """Submit one task; returns the number of its first return. `head`: see task_names.py."""
-        number = 0
-        packed: Arguments | None = None
-        data: bytes | None = None
-        keep: object = None
-        inputs: Sequence[bytes] = ()
+        """Submit one task; return the number of its first return. `name` replaces its spec's."""
+        number, lock, session = 0, self.lock, self.session
         try:
-            for value in (*args, *kwargs.values()) if kwargs else args:
-                if type(value) not in PLAIN:
-                    if type(value) is ObjectRef and not kwargs and not head:
-                        shared = self._shared.get(value.key)
-                        if shared is not None:
-                            data, inputs = with_shared(self, args, shared), shared.inputs
-                            keep = value if len(shared.places) == 1 else args
-                        elif len(args) == 1 and not streaming and self._is_to_come(value):
-                            number = self._follow(task_class, value)
-                            self.submitted()
-                            return number
-                    break
-            else:
-                data = _dumps([args, kwargs] if kwargs else args, 5)
-                if len(data) > PART_BYTES_MIN:
-                    packed = arguments_in(self.parcels, data)
-                elif head:
-                    data = head + data
-            if packed is None:
-                if data is not None:
-                    lock = self.lock
-                    lock.acquire()  # As "with" does, for less.
-                    try:
-                        number = self.session.tasks.submit(task_class, data, keep, inputs)
-                        if streaming:
-                            self.session.streams.start(number)
-                    except BaseException:
-                        lock.mend()
-                        raise
-                    finally:
-                        lock.release()
-                    self.submitted()
-                    return number
-                packed = arguments_of(self.parcels, args, kwargs)
-            if packed.inside:
-                packed.blob = self._naming(packed.inside, packed.blob)
-            if head:
-                packed.blob = head + packed.blob
-            with self.lock:
-                number = self._submit_packed(task_class, packed)
+            call: bytes | tuple[Arguments, ArgumentRecord] | None
+            call = None if name else _plain_call(args, kwargs, SLAB_PART_BYTES_MIN)
+            if call is None:
+                arguments = encode_arguments(self, args, kwargs)
+                call = arguments, arguments.place(self, self.slab, is_task=True, name=name)
+            lock.acquire()  # Cheaper than "with".
+            try:
+                if isinstance(call, bytes):
+                    number = session.tasks.submit(task_class, call, None)
+                else:
+                    arguments, record = call
+                    number = session.resolver.submit_task(
+                        task_class, record, arguments.ref_args, arguments.keep
+                    )
                 if streaming:
-                    self.session.streams.start(number)
+                    session.streams.start(number)
+            except BaseException:
+                lock.mend()
+                raise
+            finally:
+                lock.release()
             self.submitted()
             return number
         except BaseException:
             self.put_right()
-            self._let_go(number, task_class.spec.returns)
+            self._let_go(number, task_class.returns)
             raise
-
-    def _is_to_come(self, ref: ObjectRef[Any]) -> bool:
-        """Whether a ref is of this session, and its outcome is not here yet."""
-        return ref.client is self and ref.key not in self.results
-
-    def _follow(self, task_class: TaskClass, ref: ObjectRef[Any]) -> int:
-        """Hold a task back whose only argument is such a ref; returns its number."""
-        with self.lock:
-            self.session.now = time.monotonic()
-            return self.session.hold_follower(task_class, ref.key, [ref])
-
-    def _submit_packed(self, task_class: TaskClass, packed: Arguments) -> int:
-        """Submit a task, or hold it back until its arguments are here. Needs the session's lock."""
-        session = self.session
-        if not packed.slots:
-            inside = [ref.key for ref in packed.inside] if packed.inside else None
-            number = session.linger(task_class, packed.blob, inside, packed.keep) if inside else 0
-            return number or session.tasks.submit(task_class, packed.blob, packed.keep)
-        assert packed.keep is not None
-        ready = session.arguments_ready(packed.blob, packed.slots, b"", packed.keep.append)
-        if ready is not None:
-            return session.tasks.submit(task_class, ready[0], packed.keep, ready[1])
-        session.now = time.monotonic()
-        return session.hold_task(task_class, packed.blob, packed.slots, packed.keep)
-
-    def _naming(self, refs: Sequence[ObjectRef[Any]], data: bytes) -> bytes:
-        """Return a task's arguments with the ids of the objects that refs in them are of.
-
-        The node keeps these as long as the task may have to run again. Actors are none of them.
-        """
-        session = self.session
-        id_of, routes = session.references.id_of, session.actors.routes
-        named = [identity for ref in refs if (identity := id_of(ref.key)) not in routes]
-        return outcome.holding(named, data) if named else data
 
     def _let_go(self, number: int, returns: int) -> None:
         """An exception keeps the refs of what was submitted from being made: drop its returns."""
@@ -279,64 +252,30 @@ class Runtime(Gets):
             self.garbage.extend(index << 40 | number for index in range(max(returns, 1)))
 
     @whole
-    def submit_map(self, task_class: TaskClass, items: Iterable[Any]) -> RefSequence[Any]:
-        """Submit one task for each item; the refs are made when looked at.
+    def submit_map(
+        self, task_class: TaskClass, items: Iterable[Any], *, spread: bool = False
+    ) -> RefSequence[Any]:
+        """Submit one task for each item; with `spread`, an item is a tuple of arguments.
 
         Raises:
             SerializationError: an item can't be pickled. None of the tasks runs then.
         """
         self.refuse_reentry()
-        values = items if isinstance(items, Sequence) else list(items)
-        count = len(values)
-        starts = range(0, count, MAP_CHUNK_TASKS)
-        chunks = [self._encode_chunk(list(values[at : at + MAP_CHUNK_TASKS])) for at in starts]
-        batches: list[TaskBatch] = []
-        for at, (encoded, keep, slots) in zip(starts, chunks, strict=True):
-            tasks = min(MAP_CHUNK_TASKS, count - at)
-            self._submit_chunk(task_class, tasks, encoded, keep, slots, batches)
-        self.flush()
-        return RefSequence(self, batches, MAP_CHUNK_TASKS, count)
-
-    def _encode_chunk(self, chunk: list[Any]) -> tuple[blob.Encoded, list[Any], Slots]:
-        """Return the items as one value, the refs among them, and which item each of these is."""
-        keep: list[Any] = []
-        slots: dict[Key, list[int]] = {}
-        if any(issubclass(kind, ObjectRef) for kind in set(map(type, chunk))):
-            for position, value in enumerate(chunk):
-                if isinstance(value, ObjectRef):
-                    value.check_session(self)
-                    slots.setdefault(value.key, []).append(position)
-                    keep.append(value)
-            chunk = [None if isinstance(value, ObjectRef) else value for value in chunk]
-        return blob.encode(chunk), keep, {**slots}
-
-    def _submit_chunk(
-        self,
-        task_class: TaskClass,
-        count: int,
-        encoded: blob.Encoded,
-        keep: list[Any],
-        slots: Slots,
-        batches: list[TaskBatch],
-    ) -> None:
-        if encoded.refs:
-            keep.extend(encoded.refs)
-            with self.lock:
-                for ref in encoded.refs:
-                    self.session.references.share(ref.key)
-        if encoded.nbytes <= INLINE_BYTES_MAX * 16:
-            data = blob.to_bytes(encoded)
+        encoder, session = MapEncoder(self, spread=spread), self.session
+        if isinstance(items, Sequence):
+            encoder.add_sequence(items)
         else:
-            packed = in_shared_memory(self, encoded, None, keep)
-            data, keep = packed.blob, packed.keep or []
-        if encoded.refs:
-            data = self._naming(list(encoded.refs), data)
-        with self.lock:
-            self.session.now = time.monotonic()
-            batch = self.session.map_batch(task_class, data, count, keep, slots)
-        batches.append(batch)
-        if self.child_made is not None:
-            self.child_made(-batch.first)
+            encoder.add_iterable(items)
+        batches: list[TaskBatch] = []
+        for mode, count, calls, keep in encoder.chunks:
+            with self.lock:
+                batch = session.tasks.map_batch(task_class, mode, count or len(calls), keep)
+                session.resolver.submit_map(batch, calls)
+            batches.append(batch)
+            if self.child_made is not None:
+                self.child_made(-batch.first)
+        self.flush()
+        return RefSequence(self, batches)
 
     def stream(self, number: int) -> ObjectRefGenerator[Any]:
         """Follow generator task ``number``."""
@@ -355,7 +294,9 @@ class Runtime(Gets):
     ) -> tuple[ObjectRef[Any], ActorRoute]:
         """Ask the node for an actor; raises NameTakenError where its name is taken."""
         self.refuse_reentry()
-        packed = arguments_of(self.parcels, args, kwargs)
+        packed = encode_arguments(self, args, kwargs)
+        record, ref_args = packed.place(self), packed.ref_args
+        taken = [*ref_args, *(ref.key for ref in packed.encoded.refs)]
         session = self.session
         with self.lock:
             number = session.tasks.take_numbers()
@@ -368,19 +309,18 @@ class Runtime(Gets):
             else:
                 route.keep = keep
             session.references.created(number)
-            data = session.arguments_now(packed.blob, packed.slots)
+            data = record.pack() if session.resolver.resolve_now(record, ref_args, actor) else None
             creation = (messages.CREATE_ACTOR, actor, class_id, details, data)
             if details["name"] is None:
                 session.outbox.call(*creation)
         if details["name"] is not None:
             self._create_named(route, number, creation)
         ref: ObjectRef[Any] = ObjectRef(self, number)
-        if packed.slots or packed.inside:
-            self.origins.called(number, details["class"], packed.refs)
-        if data is None and packed.slots:
+        if taken:
+            self.origins.called(number, details["class"], taken)
+        if data is None:
             with self.lock:
-                session.now = time.monotonic()
-                session.arguments_later(route, packed.blob, packed.slots)
+                session.arguments_later(route, record, ref_args)
         self.submitted()
         return ref, route
 
@@ -455,39 +395,23 @@ class Runtime(Gets):
         keep: object,
     ) -> int:
         """Call an actor; returns the number of the first return."""
-        value: Any = None
-        for value in (*args, *kwargs.values()) if kwargs else args:
-            if type(value) not in PLAIN:
-                break
-        else:
-            data = _dumps([args, kwargs] if kwargs else args, 5)
-            if len(data) <= INLINE_BYTES_MAX:
-                return self._send_call(route, method, returns, data, None, keep, retries)
-        if type(value) is ObjectRef and not kwargs and self.before_passing is None:
-            shared = self._shared.get(value.key)
-            if shared is not None and (ready := with_shared(self, args, shared)) is not None:
-                both = keep, value if len(shared.places) == 1 else args
-                number = self._send_call(route, method, returns, ready, None, both, retries)
-                if not self.origins.is_crowded():
-                    self.origins.called(number, (route.actor, method), shared.keys)
-                return number
-            if len(args) == 1 and value.client is self:  # What follows, for two thirds.
-                slots, both = {value.key: ONLY}, (keep, value)
-                number = self._send_call(route, method, returns, ONE_NONE, slots, both, retries)
-                if not self.origins.is_crowded():
-                    self.origins.called(number, (route.actor, method), (value.key,))
-                return number
-        packed = arguments_of(self.parcels, args, kwargs)
-        if self.before_passing is not None and packed.keep:
-            self.before_passing(packed.keep)
-        held = (keep, packed.keep) if packed.keep else keep
-        call = route, method, returns, packed.blob, packed.slots, held, retries
-        if (packed.slots or packed.inside) and not self.origins.is_crowded():
-            refs = packed.refs  # Before it is sent: the slots are the call's own from then on.
-            number = self._send_call(*call)
-            self.origins.called(number, (route.actor, method), refs)
-            return number
-        return self._send_call(*call)
+        data = _plain_call(args, kwargs, INLINE_BYTES_MAX)
+        if data is not None:
+            return self._send_call(route, method, returns, data, keep, retries)
+        call = encode_arguments(self, args, kwargs)
+        # A journal keeps the arguments of its calls, and would keep a whole slab for one of them.
+        record = call.place(self, None if route.is_journaled else self.slab)
+        if call.keep:
+            keep = keep, call.keep
+            if self.before_passing is not None:
+                self.before_passing(call.keep)
+        taken = [*call.ref_args]
+        if call.encoded.refs:
+            taken += [ref.key for ref in call.encoded.refs]
+        number = self._send_call(route, method, returns, record, keep, retries, call.ref_args)
+        if taken and not self.origins.is_crowded():
+            self.origins.called(number, (route.actor, method), taken)
+        return number
 
     def call_with_data(
         self,
@@ -507,8 +431,11 @@ class Runtime(Gets):
         """
         from zray.client.data_calls import data_arguments  # Few need it.
 
-        data = data_arguments(method, args, kwargs)
-        return self._send_call(route, method, returns, data, None, keep, retries)
+        if args and isinstance(args[0], Arguments):  # A deferred call.
+            data = args[0].encoded.inband
+        else:
+            data = data_arguments(method, args, kwargs)
+        return self._send_call(route, method, returns, data, keep, retries)
 
     def call_packed(
         self, route: ActorRoute, method: str | bytes, returns: int, data: bytes, **rest: Any
@@ -522,26 +449,26 @@ class Runtime(Gets):
             data: the arguments, a blob of data already (zray/serialization/data.py).
             rest: keep and retries.
         """
-        slots = None
         if len(data) > INLINE_BYTES_MAX:
-            packed = in_shared_memory(self, blob.Encoded.of_data(data), None, None)
-            data, slots, rest["keep"] = packed.blob, packed.slots, (rest["keep"], packed.keep)
-        return self._send_call(route, method, returns, data, slots, leaves=False, **rest)
+            call = Arguments.of(blob.Encoded.of_data(data))
+            data, rest["keep"] = call.place(self).pack(), (rest["keep"], call.keep)
+        return self._send_call(route, method, returns, data, leaves=False, **rest)
 
     def _send_call(
         self,
         route: ActorRoute,
         method: str | bytes,
         returns: int,
-        data: bytes,
-        slots: Slots | None,
+        arguments: bytes | ArgumentRecord,
         keep: object,
         retries: int,
+        ref_args: RefArgs | None = None,
         leaves: bool = True,
     ) -> int:
         if self.closed:
             self.check_usable()
         session, lock, number, taken = self.session, self.lock, 0, 0
+        resolver = session.resolver
         try:
             lock.acquire()
             try:
@@ -550,17 +477,16 @@ class Runtime(Gets):
                     taken = session.tasks.take_numbers()
                     if returns == STREAMING:
                         session.streams.start(taken)
-                    arguments: bytes | None = data
-                    if slots:
-                        kept = [keep]
-                        ready = session.arguments_ready(data, slots, route.actor, kept.append)
-                        arguments = None if ready is None else ready[0]
-                        keep = kept if len(kept) > 1 else keep
-                    call = ActorCall(taken, method, returns, arguments, keep, retries)
-                    session.actors.call(route, call)
-                    if slots and arguments is None:
-                        session.now = time.monotonic()
-                        session.hold_call(route, taken, method, data, slots)
+                    data: bytes | None = None
+                    if isinstance(arguments, bytes):
+                        data = arguments
+                    elif not ref_args or resolver.resolve_now(arguments, ref_args, route.actor):
+                        data = arguments.pack()
+                    session.actors.call(
+                        route, ActorCall(taken, method, returns, data, keep, retries)
+                    )
+                    if data is None and ref_args and not isinstance(arguments, bytes):
+                        resolver.add_actor_call(route, taken, method, arguments, ref_args)
                 except BaseException:
                     session.actors.disown(route, taken)
                     lock.mend()
@@ -603,7 +529,7 @@ class Runtime(Gets):
             if not self.is_ready(number):
                 self.cancel_number(task_number_of(number), force=force, recursive=recursive)
 
-        self.put_off.add(cancel, returns=0)
+        self.deferred.add(cancel, returns=0)
 
     @whole
     def cancel_number(self, number: int, *, force: bool = False, recursive: bool) -> None:
@@ -669,7 +595,7 @@ class Runtime(Gets):
         if self.inbox_loop is not None:
             self.inbox_loop.before_close()
         if not self.closed and self.node_died is None:
-            self.put_off.finish()
+            self.deferred.finish()
             self.read_pending()
             self.metrics.send()
             with self.lock:
@@ -682,6 +608,6 @@ class Runtime(Gets):
         with self.lock:
             while self.abandoned_batches:
                 batches, made = self.abandoned_batches.popleft()
-                self.session.tasks.abandon(batches, made, MAP_CHUNK_TASKS)
+                self.session.tasks.abandon(batches, made)
             while self.abandoned_streams:
                 self.session.streams.close(self.abandoned_streams.popleft())

@@ -98,7 +98,7 @@ class Sender:
                 raise
             finally:
                 lock.release()
-            if session.wants_look:
+            if session.needs_tick:
                 self.background.obeyed()
             if calls or connections or self.calls.unsent or self.questions.ahead:
                 self._send_calls(calls, connections)
@@ -191,12 +191,7 @@ class Sender:
         """Something was added: send it now, or let it wait a moment for company."""
         session = self.session
         tasks = session.tasks
-        if tasks.rounds.expected and tasks.open:
-            if not self.background.armed:
-                self.background.arm()
-        elif tasks.leases.has_window:
-            self.flush()
-        elif self.waits_for_each and (tasks.leases.held or not tasks.batches):
+        if self.waits_for_each and (tasks.leases.held or not tasks.batches):
             self.waits_for_each = False
             self.flush_in_turn()
         elif session.outbox.messages:  # A batch is full: more of them are to come, it seems.

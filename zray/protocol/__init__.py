@@ -8,9 +8,9 @@ What    ids.py (who and which), messages.py (the table of messages on one node),
         chunks.py (between bulk ports), roles.py (of keys),
         frames.py (messages to bytes and back), packing.py (msgpack, typed), outcome.py (what
         became of a task), cancelled.py (the error of one that was cancelled),
-        pickles.py (put together unread), taken_refs.py (which refs arguments
-        have), specs.py (of tasks and actors), method_names.py (of actors),
-        task_names.py (of single tasks), purposes.py (why
+        arguments.py (the argument record), legacy_arguments.py (its older formats),
+        specs.py (of tasks and actors), method_names.py (of actors),
+        purposes.py (why
         an object is asked for), limits.py (every bound),
         sizes.py (the one check of what users give), field_checks.py (what a field may be),
         work_fields.py and link_fields.py (the same of fields about work, and between nodes),

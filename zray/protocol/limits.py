@@ -4,11 +4,19 @@ What    Constants, and asserts that hold them in proportion to each other.
 Never   holds a value that a user sets: those are options (zray/options/table.py).
 """
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 """First element of every header. A peer with another version is refused at HELLO."""
 
 INLINE_BYTES_MAX = 64 * 1024
 """Values up to this size ride inside messages; larger ones go to shared memory."""
+
+SLAB_PART_BYTES_MIN = 8 * 1024
+"""Larger arguments of a task go into a slab, on a node that is not in a cluster. A task's message
+passes through the node and is copied a dozen times; an actor call's is not, and stays inline."""
+SLAB_PART_BYTES_MAX = 256 * 1024
+"""Larger arguments are an object of their own."""
+SLAB_BYTES = 4 << 20
+"""The size of a slab, but at most 1/64 of the store."""
 
 ALONG_BYTES_MAX = 512
 """A value up to this size travels with its ref inside of other values: nobody asks the node."""
@@ -82,17 +90,16 @@ WORTH_A_WORKER_US = 300
 """Quick tasks stay together until they take so long: to wake another worker costs as much."""
 
 LEASED_TASK_US = 4_000
-"""Tasks that take longer wait behind no others at a leased worker: beside them the way through the
-node costs little. So much of a round goes to one at a time."""
+"""Longer tasks are not pipelined to leased workers: the node's queue costs little beside them."""
 
 LEASED_BACKLOG_US = 20_000
-"""What lies at a leased worker of the tasks that its holder keeps under way."""
+"""The estimated time of the tasks that may be queued at one leased worker."""
 
 LEASED_IN_CLUSTER_US = 2_000
-"""The same, and all of a round, where other nodes might help."""
+"""The same in a cluster, where other nodes can take the rest."""
 
-LINE_S = 0.005
-"""How long tasks wait in line for a leased worker before somebody sees whether they get on."""
+TICK_S = 0.005
+"""How often a submitter checks on tasks that wait for the references nested in their arguments."""
 
 RELEASE_LINGER_S = 0.25
 """References dropped by a process that does nothing else are given up at most this much later."""

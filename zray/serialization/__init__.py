@@ -6,15 +6,13 @@ What    collector.py (which ObjectRefs a value contains), blob.py (the one byte 
         definitions.py (what programs define beside classes and functions),
         names_of_main.py (found again by plain pickle in a worker),
         sending.py (the picklers that read them),
-        arrays.py (those of numpy), small_arrays.py (which differ in their memory alone),
-        calls.py (the arguments of a call), numbered.py (functions that pickles name by number),
+        arrays.py (those of numpy),
         exceptions.py (what a task raised), exception_pickler.py (all of it that can travel),
         functions.py (code by content hash), import_folders.py (that it needs and nobody knows),
         sources.py (the text that code was made from), own_classes.py (classes that come back),
-        own_code.py (those of the program, sent once), own_values.py (their values),
+        own_code.py (those of the program, sent once),
         constants.py (what their code reads and is cheaply compared),
         made_anew.py (functions that a program makes for each call),
-        inspect.py (which member of a value cannot be pickled), unreadable.py (or not be rebuilt),
-        list_items.py (the items of a list, where one of them can't).
+        inspect.py (which member of a value cannot be pickled), unreadable.py (or not be rebuilt).
 Never   opens a socket or shared memory: it reads and writes the buffers it is handed.
 """

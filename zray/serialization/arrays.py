@@ -12,6 +12,7 @@ from __future__ import annotations
 import pickle
 import sys
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
 Reduced = tuple[Callable[..., Any], tuple[Any, ...]]
@@ -111,41 +112,26 @@ def described(value: Any) -> tuple[bytes, memoryview] | None:
     found = lent(value)
     if found is None:
         return None
-    name, flat = found
-    # What its owner has locked stays locked at whoever reads it.
-    fields = (name, value.shape) if value.flags.writeable else (name, value.shape, "read-only")
-    return _dumps(fields, 5), flat.raw()
+    return _description(found[0], value.shape, value.flags.writeable), found[1].raw()
 
 
-def rebuilt(head: bytes, view: memoryview | bytearray, start: int, *, writable: bool) -> Any:
-    """Return the array that `head` describes and that begins at `start`."""
-    known = _HEADS.get(head)
-    if known is None:
-        import numpy as np
+@lru_cache(maxsize=1024)
+def _description(name: str, shape: tuple[int, ...], is_writeable: bool) -> bytes:
+    return _dumps((name, shape) if is_writeable else (name, shape, "read-only"), 5)
 
-        name, shape, *locked = _loads(head)
-        if len(_HEADS) >= _HEADS_MAX:
-            _HEADS.clear()
-        known = _HEADS[head] = (np.ndarray, shape, np.dtype(name), bool(locked))
-    make, shape, dtype, is_locked = known
-    made = make(shape, dtype, view, start)
-    if is_locked and not writable:
+
+def rebuilt(description: bytes, memory: memoryview, *, writable: bool) -> Any:
+    """Return the array over `memory`. A read-only array stays read-only unless `writable`."""
+    make, shape, dtype, is_read_only = _parsed(description)
+    made = make(shape, dtype, memory)
+    if is_read_only and not writable:
         made.flags.writeable = False
     return made
 
 
-def reader(head: bytes, start: int) -> Callable[[memoryview], Any] | None:
-    """Return what makes the array of a view as rebuilt() does; None: its owner has locked it."""
-    name, shape, *locked = _loads(head)
-    if locked:
-        return None
+@lru_cache(maxsize=1024)
+def _parsed(description: bytes) -> tuple[Any, tuple[int, ...], Any, bool]:
     import numpy as np
 
-    make, dtype = np.ndarray, np.dtype(name)
-    return lambda view: make(shape, dtype, view, start)
-
-
-_HEADS_MAX = 1000
-_HEADS: dict[bytes, tuple[Any, tuple[int, ...], Any, bool]] = {}
-"""What the descriptions of arrays say. Arrays that go round are of few shapes, and looking one up
-takes a tenth of reading it."""
+    name, shape, *read_only = _loads(description)
+    return np.ndarray, shape, np.dtype(name), bool(read_only)

@@ -24,22 +24,22 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from zray.errors import NotInitializedError, OutOfMemoryError, SerializationError, ZrayError
-from zray.protocol.limits import INLINE_BYTES_MAX
+from zray.protocol.legacy_arguments import register_extension_codes
 from zray.signals.steps import succeeds
 
-from . import arrays, collector, numbered, small_arrays
+from . import arrays, collector
 from .collector import open_collectors
 from .data import decode_data
 from .reducers import dump_by_value
-from .sending import INBAND_BUFFER_BYTES_MAX, Output, dump_sending, dump_sending_by_value
+from .sending import Output, dump_sending, dump_sending_by_value
 
+PLAIN = frozenset((int, float, bool, str, bytes, type(None)))
+"""Immutable types that the standard pickler handles without running user code."""
 ALIGNMENT_BYTES = 64
 _DIRECT_BYTES_MIN = 64 * 1024
 """bytes from this size on skip the pickle; below, the pickle is a blob without a second copy."""
 _COPYTO_BYTES_MIN = 64 * 1024
 """From this size on numpy copies, because it lets go of the GIL; below, a slice is faster."""
-_ALIKE_BYTES_MAX = INLINE_BYTES_MAX - 1024
-"""With what describes it such an array rides in a message still."""
 _TWO_THREADS_BYTES_MIN = 16 << 20
 """From this size on a second thread copies half: 1.4 times as fast on two cores; below 16 MiB the
 data is in the processor's cache and the thread's start eats the gain."""
@@ -48,16 +48,11 @@ _TAG = 0x01  # zray/protocol/outcome.py tells a blob by it.
 _VERSION = 1
 _PICKLED, _NDARRAY, _BYTES, _BYTEARRAY, _DATA = range(5)
 _PICKLE_TAG = 0x80
-_ARRAY_HEAD = bytes((_TAG, _VERSION, _NDARRAY))
 _HEADER = struct.Struct("<BBBxIQ")
 _ATOMS = frozenset((int, str, float, bool, type(None)))
-numbered.register()
+register_extension_codes()
 _dumps, _loads = pickle.dumps, pickle.loads
-_PickleBuffer = pickle.PickleBuffer
 _tuple = tuple.__new__
-
-
-Read = Callable[[bytes | memoryview, list[memoryview]], Any]
 
 
 class Encoded(NamedTuple):
@@ -68,13 +63,9 @@ class Encoded(NamedTuple):
     refs: tuple[Any, ...]
     nbytes: int
     codec: int = _PICKLED
-    head: bytes = b""
-    """All that stands before its one buffer, where that is known: see of_array()."""
 
     def to_parts(self) -> list[bytes | memoryview]:
         """Return the blob as bytes that follow each other; its buffers are not copied."""
-        if self.head:
-            return [self.head, *self.buffers]
         if not self.buffers:
             return [self.inband]
         head = _head(self)
@@ -91,41 +82,32 @@ class Encoded(NamedTuple):
         """Return a blob of data that is written already as what it is encoded as."""
         return Encoded(data, (), (), len(data), _DATA)
 
-    @staticmethod
-    def small_array(value: Any) -> bytes | None:
-        """Return an array for a message as bytes at once; None: encode() has to look at it."""
-        if type(value) is not arrays.array_type or value.nbytes > _ALIKE_BYTES_MAX:
-            return None
-        return small_arrays.write(value, _SMALL, _write_first)
+    def copied(self) -> Encoded:
+        """Return the same encoding with buffers of its own."""
+        return self._replace(buffers=tuple(map(_copy_of, self.buffers)))
 
-    @staticmethod
-    def of_array(
-        array: Any, known: dict[Any, Encoded], encode_first: Callable[[Any], Encoded | None]
-    ) -> Encoded | None:
-        """Encode an array, or a call with one, like others of its shape: only the memory differs.
 
-        Args:
-            array: of numpy.
-            known: what was encoded before, by what such arrays have in common.
-            encode_first: encodes one where nothing is known.
-        """
-        flags, dtype = array.flags, array.dtype
-        if not flags.c_contiguous or not flags.writeable or dtype.metadata:
-            return encode_first(array)
-        alike = (dtype, array.shape)
-        like = known.get(alike)
-        if like is not None:
-            inband, _none, refs, nbytes, codec, head = like
-            buffers = (_PickleBuffer(array).raw(),)
-            return _tuple(Encoded, (inband, buffers, refs, nbytes, codec, head))
-        encoded = encode_first(array)
-        if encoded is not None and len(encoded.buffers) == 1 and dtype.kind in _NUMBERS:
-            head = _head(encoded)
-            encoded = encoded._replace(head=head + bytes(-len(head) % ALIGNMENT_BYTES))
-            if len(known) >= _ALIKE_MAX:
-                known.clear()
-            known[alike] = encoded._replace(buffers=())
-        return encoded
+class Snapshot:
+    """A value that is encoded at once and sent later: encode() returns the stored encoding.
+
+    If the value cannot be pickled, encode() raises that error.
+    """
+
+    __slots__ = ("_encoded", "value")
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+        self._encoded: Encoded | Exception
+        try:
+            self._encoded = encode(value).copied()
+        except Exception as error:
+            self._encoded = error
+
+    def encoded(self) -> Encoded:
+        """Return the encoding of the value as it was."""
+        if isinstance(self._encoded, Exception):
+            raise self._encoded
+        return self._encoded
 
 
 _PICKLE_ERRORS = (pickle.PicklingError, AttributeError, TypeError, ZrayError)
@@ -148,14 +130,13 @@ def encode(value: Any) -> Encoded:
     kind = type(value)
     if kind in _ATOMS:
         inband = _dumps(value, 5)
-        return _tuple(Encoded, (inband, (), (), len(inband), _PICKLED, b""))
+        return _tuple(Encoded, (inband, (), (), len(inband), _PICKLED))
     if kind in _DIRECT:
-        direct = _DIRECT[kind](value)
-        if direct is not None:
-            return direct
-    if not arrays.reducers and arrays.learn():
-        _DIRECT[arrays.array_type] = _encode_array
-        return encode(value)  # It may be an array itself.
+        return _DIRECT[kind](value)
+    if not arrays.reducers:
+        arrays.learn()
+    if kind is arrays.array_type and (direct := encode_array(value)) is not None:
+        return direct
     if open_collectors:
         return _encode_carefully(value)  # References may be meant for whoever has opened it.
     try:
@@ -170,33 +151,36 @@ def encode(value: Any) -> Encoded:
     inband, buffers, refs = sent
     if buffers:
         return _assemble(inband, buffers, refs)
-    return _tuple(Encoded, (inband, (), refs, len(inband), _PICKLED, b""))
+    return _tuple(Encoded, (inband, (), refs, len(inband), _PICKLED))
+
+
+def encode_array(array: Any) -> Encoded | None:
+    """Encode a numpy array without a pickle; return None if only numpy's pickle preserves it."""
+    found = arrays.described(array)
+    if found is None:
+        return None
+    description, memory = found
+    start = _HEADER.size + len(description) + 8
+    nbytes = start + -start % ALIGNMENT_BYTES + len(memory)
+    return _tuple(Encoded, (description, (memory,), (), nbytes, _NDARRAY))
 
 
 def pickled(value: Any) -> Encoded:
     """Encode plain data, without a look for anything else."""
     inband = _dumps(value, 5)
-    return _tuple(Encoded, (inband, (), (), len(inband), _PICKLED, b""))
-
-
-def _write_first(value: Any) -> bytes:
-    return to_bytes(encode(value))
+    return _tuple(Encoded, (inband, (), (), len(inband), _PICKLED))
 
 
 def to_bytes(encoded: Encoded) -> bytes:
     """Return the blob as bytes; no copy where it has no buffers."""
-    if encoded.head:
-        return encoded.head + encoded.buffers[0]
-    return b"".join(encoded.to_parts()) if encoded.buffers else encoded.inband
+    inband, buffers, _refs, _nbytes, codec = encoded
+    if len(buffers) == 1:
+        return _padded_head(inband, codec, len(buffers[0])) + buffers[0]
+    return b"".join(encoded.to_parts()) if buffers else inband
 
 
 def write_into(encoded: Encoded, dest: memoryview) -> None:
     """Write the blob to `dest`, a writable flat view of exactly `encoded.nbytes` bytes."""
-    if encoded.head:
-        start = len(encoded.head)
-        dest[:start] = encoded.head
-        copy_into(dest[start:], encoded.buffers[0])
-        return
     if not encoded.buffers:
         dest[:] = encoded.inband
         return
@@ -247,13 +231,6 @@ def decode(view: bytes | memoryview, *, writable: bool = False) -> Any:
     try:
         if view[0] == _PICKLE_TAG and not writable:
             return _loads(view)
-        if len(view) == _alike.nbytes and type(view) is bytes:
-            made = _alike.read(view)
-            if made is not None:
-                return made
-        is_short = INBAND_BUFFER_BYTES_MAX <= len(view) < _COPYTO_BYTES_MIN
-        if is_short and type(view) is bytes and view[:3] == _ARRAY_HEAD:
-            return _copied_array(view, writable)
         return _decode_parts(memoryview(view), writable)
     except ZrayError:
         raise
@@ -265,76 +242,6 @@ def decode(view: bytes | memoryview, *, writable: bool = False) -> Any:
         from .unreadable import unreadable
 
         raise unreadable(view, error) from error
-
-
-def made_anew(
-    value: Any, view_again: Callable[[memoryview], memoryview | None], *, writable: bool = False
-) -> Any:
-    """Return a value as a reader would get it who was sent this one: they share nothing.
-
-    Args:
-        value: what is pickled, and unpickled at once.
-        view_again: returns memory that holds what a buffer held when it came, as a view of its
-            own; None where it has to be copied.
-        writable: as for decode().
-    """
-    encoded = encode(value)
-    if encoded.codec == _BYTES:
-        return value
-    buffers: list[memoryview] = []
-    for buffer in encoded.buffers:
-        own = None if writable else view_again(buffer)
-        buffers.append(_copy_of(buffer) if own is None else own)
-    if encoded.codec == _NDARRAY:
-        return _rebuild_array(encoded.inband, buffers[0], 0, writable)
-    if encoded.codec == _BYTEARRAY:
-        return bytearray(buffers[0])
-    if writable:
-        return _WritableUnpickler(io.BytesIO(encoded.inband), buffers=buffers).load()
-    return _loads(encoded.inband, buffers=buffers)
-
-
-def reader(view: memoryview) -> Callable[[memoryview], Any] | None:
-    """Return what reads this blob again from other views of the same bytes; None: decode() has to.
-
-    Where its parts lie, and the shape of an array, need not be looked up for each reader.
-    """
-    if view[0] != _TAG or view.readonly or view[2] not in (_NDARRAY, _PICKLED):
-        return None
-    _tag, _version, codec, count, inband_len = _HEADER.unpack_from(view)
-    end = _HEADER.size + inband_len
-    inband, places = slice(_HEADER.size, end), _places(view, end, count)
-    if codec == _NDARRAY:
-        return arrays.reader(bytes(view[inband]), places[0].start)
-
-    def read(again: memoryview) -> Any:
-        try:
-            return _loads(again[inband], buffers=map(again.__getitem__, places))
-        except Exception:
-            decode(again)  # This says what can't be rebuilt.
-            raise
-
-    return read
-
-
-def read_with(view: bytes | memoryview, read: Read) -> Any:
-    """Return what `read` makes of a blob's pickle and its buffers."""
-    view = memoryview(view)
-    return read(view, []) if view[0] == _PICKLE_TAG else _decode_parts(view, False, read)
-
-
-def written_with(write: Callable[[Callable[[pickle.PickleBuffer], bool]], bytes]) -> Encoded:
-    """Return what `write` has pickled; it is given what decides which buffers stay outside."""
-    output = Output()
-    return _assemble(write(output.keep), output.buffers, ())
-
-
-def rebuilt(encoded: Encoded, *, writable: bool = False) -> Any:
-    """Return the value of a pickle that was read from a blob; its arrays refer to the buffers."""
-    if writable:
-        buffers = [_copy_of(buffer) for buffer in encoded.buffers]
-        return _WritableUnpickler(io.BytesIO(encoded.inband), buffers=buffers).load()
-    return _loads(encoded.inband, buffers=encoded.buffers)
 
 
 # ------------------------------------------------------------------------------------- encoding
@@ -390,11 +297,11 @@ def _assemble(
 ) -> Encoded:
     """Work out the size of the blob."""
     if not buffers:
-        return _tuple(Encoded, (inband, (), refs, len(inband), codec, b""))
+        return _tuple(Encoded, (inband, (), refs, len(inband), codec))
     end = _HEADER.size + len(inband) + 8 * len(buffers)
     for buffer in buffers:
         end += -end % ALIGNMENT_BYTES + len(buffer)
-    return _tuple(Encoded, (inband, tuple(buffers), refs, end, codec, b""))
+    return _tuple(Encoded, (inband, tuple(buffers), refs, end, codec))
 
 
 def _head(encoded: Encoded) -> bytes:
@@ -405,49 +312,37 @@ def _head(encoded: Encoded) -> bytes:
     return _HEADER.pack(_TAG, _VERSION, encoded.codec, count, len(inband)) + inband + lengths
 
 
-def _encode_bytes(value: bytes) -> Encoded | None:
+def _padded_head(inband: bytes, codec: int, buffer_bytes: int) -> bytes:
+    """Return everything before the only buffer of a blob."""
+    head = _HEADER.pack(_TAG, _VERSION, codec, 1, len(inband)) + inband
+    return head + buffer_bytes.to_bytes(8 + -(len(head) + 8) % ALIGNMENT_BYTES, "little")
+
+
+def _encode_bytes(value: bytes) -> Encoded:
     if len(value) < _DIRECT_BYTES_MIN:
         return pickled(value)
     return _assemble(b"", [memoryview(value)], (), _BYTES)
 
 
-def _encode_bytearray(value: bytearray) -> Encoded | None:
+def _encode_bytearray(value: bytearray) -> Encoded:
     if len(value) < _DIRECT_BYTES_MIN:
         return pickled(value)
     return _assemble(b"", [memoryview(value)], (), _BYTEARRAY)
 
 
-def _encode_array(value: Any) -> Encoded | None:
-    return Encoded.of_array(value, _ARRAYS, _encode_first_array)
-
-
-def _encode_first_array(value: Any) -> Encoded | None:
-    found = arrays.described(value)
-    return None if found is None else _assemble(found[0], [found[1]], (), _NDARRAY)
-
-
-_NUMBERS = "biufc"
-"""Kinds of dtypes that lend their memory, and of which there is nothing to know but the name."""
-_ALIKE_MAX = 1000
-_ARRAYS: dict[Any, Encoded] = {}
-"""Blobs of arrays, by what many arrays have in common."""
-_SMALL: small_arrays.Around = {}
-_alike = small_arrays.Alike()
-"""The last small one that was read."""
-
-
-_DIRECT: dict[type[Any], Callable[[Any], Encoded | None]] = {
+_DIRECT: dict[type[Any], Callable[[Any], Encoded]] = {
     bytes: _encode_bytes,
     bytearray: _encode_bytearray,
+    Snapshot: Snapshot.encoded,
 }
-"""Types with a codec of their own. numpy.ndarray joins once the program has imported numpy."""
+"""Types with a codec of their own."""
 
 
 # ------------------------------------------------------------------------------------- decoding
 
 
-def _decode_parts(view: memoryview, writable: bool, read: Read | None = None) -> Any:
-    """Decode a blob with buffers, or any blob into writable arrays, or as `read` does."""
+def _decode_parts(view: memoryview, writable: bool) -> Any:
+    """Decode a blob with buffers, or any blob into writable arrays."""
     if view[0] == _PICKLE_TAG:
         return _WritableUnpickler(io.BytesIO(view)).load()
     tag, version, codec, count, inband_len = _HEADER.unpack_from(view)
@@ -460,7 +355,10 @@ def _decode_parts(view: memoryview, writable: bool, read: Read | None = None) ->
     inband = view[_HEADER.size : end]
     if codec == _NDARRAY:
         start = end + 8
-        return _rebuild_array(bytes(inband), view, start + -start % ALIGNMENT_BYTES, writable)
+        memory = view[start + -start % ALIGNMENT_BYTES :]
+        if writable or view.readonly:
+            memory = _copy_of(memory)
+        return arrays.rebuilt(bytes(inband), memory, writable=writable)
     if codec == _DATA and not count and end == len(view):  # Each call from outside is one.
         return decode_data(inband, (), writable=writable)
     buffers = [view[place] for place in _places(view, end, count)]
@@ -474,8 +372,6 @@ def _decode_parts(view: memoryview, writable: bool, read: Read | None = None) ->
         return decode_data(inband, buffers, writable=writable)
     if codec != _PICKLED:
         raise SerializationError(f"a blob with the unknown codec {codec}")
-    if read is not None:
-        return read(inband, buffers)
     if writable:
         return _WritableUnpickler(io.BytesIO(inband), buffers=buffers).load()
     return _loads(inband, buffers=buffers)
@@ -493,23 +389,6 @@ def _places(view: memoryview, end: int, count: int) -> list[slice]:
     if end > len(view):
         raise SerializationError(f"a blob of {end} bytes was cut off at {len(view)}")
     return places
-
-
-def _rebuild_array(head: bytes, view: memoryview, start: int, writable: bool) -> Any:
-    if not (writable or view.readonly):
-        return arrays.rebuilt(head, view, start, writable=writable)
-    made = arrays.rebuilt(head, _copy_of(view[start:]), 0, writable=writable)
-    if made.nbytes < INBAND_BUFFER_BYTES_MAX and made.flags.writeable and not writable:
-        global _alike
-        _alike = small_arrays.Alike.to(bytes(view), start, made)
-    return made
-
-
-def _copied_array(blob: bytes, writable: bool) -> Any:
-    """Return an array that came in a message, over a copy of the whole blob: that is quickest."""
-    end = _HEADER.size + _HEADER.unpack_from(blob)[4]
-    start = end + 8 + -(end + 8) % ALIGNMENT_BYTES
-    return arrays.rebuilt(blob[_HEADER.size : end], bytearray(blob), start, writable=writable)
 
 
 def _copy_of(buffer: memoryview) -> memoryview:

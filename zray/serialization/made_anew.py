@@ -20,8 +20,8 @@ from zray.errors import SerializationError
 
 from . import own_code, sources
 from .functions import export
-from .own_values import PLAIN
 
+PLAIN = frozenset((int, float, bool, str, bytes, type(None)))
 _TEXT_LEN_MAX = 1024
 """A longer string is sent with the function, not with each call."""
 _VALUES_MAX = 16

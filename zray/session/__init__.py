@@ -2,13 +2,10 @@
 
 What    Pure machines that share one Outbox and one table of outcomes:
         outbox.py (what is to be sent), references.py (who in this process refers to what),
-        tasks.py (submitted, sent again), held.py (what waits for its arguments),
-        batches.py (in which tasks travel), leases.py (workers that are called directly),
-        rounds.py (and share a round of tasks),
+        tasks.py (submitted, sent again), dependency_resolver.py (what waits for its arguments),
+        batches.py (in which tasks travel), worker_leases.py (workers that are called directly),
         ready_tasks.py (those whose arguments have come),
-        lingering.py (those that wait a moment for the refs inside of theirs),
         actors.py (calls in order, incarnations), routes.py (what is known of one actor),
-        shared_argument.py (what thousands of calls take in the same place),
         watch.py (what somebody waits for of many),
         streams.py (generators), session.py (the door: one rule per message),
         unheard.py (errors that somebody waits for, or nobody),

@@ -2,7 +2,7 @@
 
 What    about() says of one object what it waits for and who has it; held() lists what waits for its
         arguments. All as plain types, with ids as the 16 bytes they are anywhere.
-Never   changes anything. Needs the session's lock, and its time (session.now).
+Never   changes anything. Needs the session's lock.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from zray.protocol.ids import object_id, task_number_of
 from zray.protocol.method_names import name_of
 
 from .batches import TaskBatch
-from .held import Held
+from .dependency_resolver import Waiting
 from .references import Key
 from .routes import ActorCall, ActorRoute
 from .session import Session
@@ -68,12 +68,10 @@ def about(session: Session, identity: bytes) -> dict[str, Any]:
     return {"state": "AWAITED" if session.references.is_shared(key) else "UNKNOWN"}
 
 
-def _held_of(session: Session, number: int) -> Held | None:
-    for calls in session.held.values():
-        for held in calls:
-            first, count = held.whose[:2]
-            if first <= number < first + count:
-                return held
+def _held_of(session: Session, number: int) -> Waiting | None:
+    for call in session.resolver.calls():
+        if 0 <= number - call.origin.first < call.origin.tasks:
+            return call
     return None
 
 
@@ -81,7 +79,7 @@ def _submitted(session: Session, batch: TaskBatch, number: int) -> dict[str, Any
     known = {"name": batch.name_of(number)}
     if batch.target is not None:
         return {**known, "state": "AT_WORKER", "worker": batch.target}
-    if batch.first in session.tasks.leases.line:
+    if batch.first in session.tasks.leases.waiting:
         return {**known, "state": "LEASE"}
     return {**known, "state": "SUBMITTED", "first": batch.first}
 
@@ -101,13 +99,13 @@ def _called(session: Session, route: ActorRoute, call: ActorCall) -> dict[str, A
     return {**known, "state": "SENT", "worker": route.process, "ahead": ahead}
 
 
-def _held(session: Session, held: Held) -> dict[str, Any]:
-    _first, _count, name, actor = held.whose
+def _held(session: Session, held: Waiting) -> dict[str, Any]:
+    _first, _count, name, actor = held.origin
     return {
         "name": _label(session.actors.routes.get(actor), name),
         "actor": actor,
-        "since_s": session.now - held.since,
-        "waits_for": ids_of(session, held.slots),
+        "since_s": session.resolver.clock() - held.since,
+        "waits_for": ids_of(session, held.ref_args),
     }
 
 
@@ -120,15 +118,10 @@ def _label(route: ActorRoute | None, method: str | bytes) -> str:
 def held(session: Session, limit: int) -> list[dict[str, Any]]:
     """Return what waits for its arguments in this process: tasks, calls, actors to be made."""
     rows: dict[int, dict[str, Any]] = {}
-    for calls in session.held.values():
-        for each in calls:
-            number = each.whose[0]
-            if not number or number in rows or not each.slots:
-                continue
+    for call in session.resolver.calls():
+        number = call.origin.first
+        if number not in rows and call.ref_args:
             if len(rows) >= limit:
-                return list(rows.values())
-            rows[number] = {
-                **_held(session, each),
-                "task": object_id(session.process, number),
-            }
+                break
+            rows[number] = {**_held(session, call), "task": object_id(session.process, number)}
     return list(rows.values())

@@ -16,6 +16,7 @@ from operator import attrgetter
 from typing import Any
 
 from zray.protocol import messages, outcome
+from zray.protocol.arguments import stored_inputs
 from zray.protocol.ids import (
     NODE_PREFIX_BYTES,
     TASK_NUMBER_MAX,
@@ -42,7 +43,7 @@ _ALL = slice(None)
 _FEW = 16
 """More replies are worth a look at all of them together."""
 _returns_of, _arguments_of = attrgetter("returns"), attrgetter("arguments")
-_WITH_OBJECTS = bytes([outcome.ARGUMENTS])
+_WITH_OBJECTS = bytes([outcome.RECORD])
 NOTHING_LOST = -1
 """In place of the last call that had begun: the next life knows what came of each."""
 _ROW_FIELDS = 5
@@ -294,8 +295,8 @@ class ActorCalls:
             or is_guest(worker)  # A program that serves objects takes none.
         ):
             return []
-        filled = outcome.arguments_parts(arguments)[1].values()
-        large = [identity for identity, found, *_part in filled if found[0] == outcome.STORED]
+        stored = stored_inputs(arguments).items()
+        large = [identity for identity, found in stored if found[0] == outcome.STORED]
         before, route.transferred = route.transferred, large
         return [self.references.key_of(identity) for identity in large if identity not in before]
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from zray.protocol import task_names
+from zray.protocol.arguments import calls_in, task_name
 from zray.protocol.ids import ObjectId, ProcessId
 from zray.protocol.limits import (
     BATCH_TASKS,
     BATCH_TASKS_MAX,
+    LEASED_TASK_US,
     TASK_ESTIMATE_US,
     WORKER_BACKLOG_US,
     WORTH_A_WORKER_US,
@@ -34,10 +35,10 @@ class TaskClass:
 
     __slots__ = (
         "each_us",
-        "goes_together",
         "keep",
         "max_retries",
         "may_lease",
+        "may_pipeline",
         "number",
         "open_bytes",
         "open_calls",
@@ -60,12 +61,12 @@ class TaskClass:
             *((name, "auto") for name in spec.auto_resources),
         )
         """The scheduling key: classes with equal keys share leases."""
-        self.returns = returns = spec.returns
-        self.max_retries = max_retries = spec.max_retries
+        self.returns = spec.returns
+        self.max_retries = spec.max_retries
         self.may_lease = not (spec.max_calls or spec.speculate)
         """Where the node counts calls (max_calls), or looks for stragglers, each goes there."""
-        self.goes_together = self.may_lease and max_retries != 0 and returns == 1
-        """Several may lie at a leased worker: should it die, nobody knows which had begun."""
+        self.may_pipeline = False
+        """Whether its tasks may queue at a leased worker: see took()."""
         self.each_us: float = TASK_ESTIMATE_US
         """What its last tasks have taken, of those whose workers have said so."""
         self.together = BATCH_TASKS
@@ -80,13 +81,17 @@ class TaskClass:
 
     def name_in(self, arguments: bytes) -> str:
         """Return the name of the task that has these arguments."""
-        return (self.spec.has_task_names and task_names.name_in(arguments)) or self.spec.name
+        return (self.spec.has_task_names and task_name([arguments], 0)) or self.spec.name
 
     def took(self, mean_us: float, count: int) -> None:
         """So many of its tasks have ended, each after so long."""
         if mean_us < _SURELY_LONG_US:
             mean_us = min(mean_us, 3 * self.each_us + WORTH_A_WORKER_US)
         self.each_us += (mean_us - self.each_us) * count / (count + 2)
+        # If a worker dies, nobody knows which of its queued tasks had begun, so all are retried.
+        self.may_pipeline = (
+            self.each_us <= LEASED_TASK_US and self.max_retries != 0 and self.returns == 1
+        )
         self.together = BATCH_TASKS_MAX if self.each_us < _QUICK_US else BATCH_TASKS
 
 
@@ -133,8 +138,8 @@ class TaskBatch:
         """Large arguments, where one of them at least is not in this node's memory."""
         self.resent: dict[int, int] = {}
         """How often an item was submitted again, where it was."""
-        self.values: list[tuple[int, int, bytes]] | None = [] if mode == MODE_MAP else None
-        """Map only: (low, count, pickled list) as they arrived."""
+        self.values: list[tuple[int, int, bytes]] | None = None
+        """Of a map, (low, count, pickled list) as they arrived. None for other batches."""
         self.watched: set[int] = set()
         """Map only: items that somebody looked at, so they are objects of their own."""
         self.abandoned = False
@@ -142,8 +147,8 @@ class TaskBatch:
     def name_of(self, number: int) -> str:
         """Return the name of one of its tasks."""
         spec = self.task_class.spec
-        calls = task_names.calls_in(self.payload) if spec.has_task_names else ()
-        return task_names.name_at(calls, number - self.first) or spec.name
+        calls = calls_in(self.payload) if spec.has_task_names else ()
+        return task_name(calls, number - self.first) or spec.name
 
     def missing(self) -> Iterator[tuple[int, int]]:
         """Yield the ranges [low, high) that have no outcome yet."""

@@ -6,46 +6,31 @@ Never   opens a socket, reads a clock, starts a thread, pickles.
 Spec    docs/reference/protocol.md.
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence, Sized
+from collections.abc import Callable, Collection, Iterable, Sized
 from functools import partial
 from typing import Any, ClassVar
 
 import msgpack
 
 from zray.protocol import messages, outcome
+from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.ids import (
-    TASK_NUMBER_MAX,
-    ObjectId,
     ProcessId,
     node_of,
     number_of,
     return_number,
     task_number_of,
 )
-from zray.protocol.limits import COPIED_VALUE_BYTES_MIN
 from zray.protocol.method_names import name_of
-from zray.protocol.pickles import ONE_NONE, with_one
 from zray.protocol.purposes import Purpose
 from zray.signals.steps import at_once
 
 from .actors import ActorCalls
-from .batches import TaskBatch, TaskClass
-from .held import Complete, Held, HeldActorCall, HeldCall, HeldTask, Whose, level_of
-from .lingering import Lingering
+from .batches import TaskBatch
+from .dependency_resolver import DependencyResolver, Origin, RefArgs, WaitingCall
 from .outbox import Outbox
 from .references import Key, References
-from .routes import DEAD, ActorCall, ActorRoute
-from .shared_argument import (
-    ONLY,
-    Filled,
-    Keep,
-    Named,
-    Part,
-    SharedArguments,
-    Slots,
-    Taken,
-    inputs_in,
-)
+from .routes import DEAD, ActorRoute
 from .streams import Streams
 from .tasks import Tasks
 from .watch import Watch
@@ -65,34 +50,26 @@ class Session:
         self.references = References(process, node, self.results, self.outbox)
         self.tasks = Tasks(node, self.results, self.references, self.outbox)
         self.actors = ActorCalls(self.references, self.outbox)
-        self.taken = Taken()
         self.streams = Streams(self.references, self.outbox)
-        self.held: dict[Key, list[Held]] = {}
-        self.now = 0.0
-        """Set by the shell before it hands over what may have to wait, and asks for how long."""
-        self.held_tasks: dict[int, HeldTask] = {}
-        """Tasks that wait for their arguments, by number."""
-        self.lingering = Lingering(self.references)
+        self.resolver = resolver = DependencyResolver(self.references, self.tasks, self.actors)
         self.callbacks: dict[Key, list[Callable[[], None]]] = {}
         self.watches: list[Watch] = []
-        self.references.waiting = (self.held, self.callbacks, self.watches)
+        self.references.waiting = (resolver.waiting, self.callbacks, self.watches)
         self.lost: set[ProcessId] = set()
         """Workers whose death the node has told of since it was asked what it still has."""
         self.is_asking = False
         """The node was asked, and has not answered."""
         # What was dropped unread may hold much memory, and nobody will ever wait for it.
         self.served: tuple[Sized, ...] = (
-            *(self.held, self.callbacks, self.references.publish, self.references.dropped),
+            *(resolver.waiting, self.callbacks, self.references.publish, self.references.dropped),
             *(self.actors.keeping, self.actors.placeless, self.actors.behind),
-            *(self.tasks.leases.line, self.lost),
+            *(self.tasks.leases.waiting, self.lost),
         )
         """Where anything lies, something moves only if somebody reads the inbox soon."""
-        self.unsealed: dict[Callable[[], None], None] = {}
-        """Called by each flush() until they take themselves out: what has gathered is to leave."""
         self.gathered: tuple[Sized, ...] = (
             *(self.references.garbage, self.references.voided, self.references.released),
             *(self.references.news, self.tasks.open, self.tasks.ready, self.actors.dirty),
-            *(self.outbox.calls, self.outbox.messages, self.outbox.connections, self.unsealed),
+            *(self.outbox.calls, self.outbox.messages, self.outbox.connections),
         )
         """What flush() turns into messages, and those that wait to be sent."""
         self.followed: tuple[Sized, ...] = (
@@ -100,8 +77,6 @@ class Session:
             *(self.outbox.calls, self.outbox.messages, self.outbox.connections),
         )
         """The same of what messages may have brought about."""
-        self.in_parcel: Callable[[bytes, bytes, Keep], Part | None] = lambda *_fields: None
-        """Set by the shell: write a value into a parcel, if that is worth it and takes no wait."""
         self.on_cancel_asked: Callable[[int, bool, bool], None] = lambda *_fields: None
         """Called with the lock held: number, force, recursive."""
         self.unhandled = 0
@@ -110,19 +85,13 @@ class Session:
     def is_needed(self) -> bool:
         """Whether others lose something with this process: its tasks, or what comes of them."""
         tasks = self.tasks
-        waiting = tasks.open or tasks.ready or tasks.batches or self.held_tasks or self.held
-        return bool(waiting or self.references.publish)
+        waiting = tasks.open or tasks.ready or tasks.batches or self.resolver.tasks
+        return bool(waiting or self.resolver.waiting or self.references.publish)
 
     @property
-    def wants_look(self) -> bool:
-        """Whether look() is wanted in LINE_S."""
-        return self.tasks.leases.line_runs or bool(self.lingering.tasks)
-
-    def look(self) -> None:
-        """See whether tasks get on that are in line for a lease, or linger."""
-        if self.tasks.leases.line_runs:
-            self.tasks.leases.look()
-        self.lingering.look()
+    def needs_tick(self) -> bool:
+        """Whether the I/O layer must call resolver.tick() after TICK_S."""
+        return bool(self.resolver.soft)
 
     @property
     def expects_results(self) -> bool:
@@ -137,9 +106,6 @@ class Session:
 
     def gather(self) -> None:
         """Do as flush() does, but leave what was dropped: nobody waits for that."""
-        if self.unsealed:
-            for seal in list(self.unsealed):
-                seal()
         if self.tasks.open:
             self.tasks.close_open()
         if self.tasks.ready:
@@ -148,87 +114,6 @@ class Session:
             self.actors.flush()
         if self.references.news:
             self.after_arrival()  # Whoever had taken them in was cut off.
-
-    # -- arguments that are references -----------------------------------------------------------
-
-    def resolve(
-        self,
-        blob: bytes,
-        slots: Slots,
-        complete: Complete,
-        fail: Complete | None,
-        whose: Whose = (0, 0, "", b""),
-    ) -> bool:
-        """Fill references into arguments: complete(arguments) now or when all have arrived.
-
-        ``slots`` maps a key to the positions and names that take its value; ``fail`` gets the
-        outcome of an argument that is an error (None: errors are filled in like values); ``whose``
-        is for people who ask what waits. Returns False where it has to wait.
-        """
-        return self._hold(HeldCall(blob, dict(slots), {}, complete, fail, whose))
-
-    def _hold(self, held: Held) -> bool:
-        """Fill in what is here, and wait for the rest; returns whether that is nothing."""
-        held.since = self.now
-        results, waiting, adopted = self.results, self.held, self.references.adopted
-        for key in tuple(held.slots):
-            if key in results and self._fill(held, key) is not False:
-                continue
-            if key in waiting:
-                waiting[key].append(held)
-            else:
-                waiting[key] = [held]
-            if type(key) is not int or key in adopted:  # Else it comes by itself.
-                self.references.locate(key, Purpose.PLACE)
-        return not held.slots
-
-    def _fill(self, held: Held, key: Key) -> bool | None:
-        """True: filled. False: not here yet. None: the call is over (an argument failed)."""
-        found = self.results.get(key)
-        if found is None:
-            return False
-        positions = held.slots.get(key)
-        if positions is None:
-            return None
-        is_inside = outcome.is_inside(positions[0])
-        if found[0] == outcome.ERROR and not is_inside:
-            self.references.unheard.dismiss(key)  # What takes it as an argument fails, and tells.
-            if held.fail is not None:
-                held.fail(found)
-                held.slots.clear()
-                return None
-        if not is_inside:
-            if len(found) >= COPIED_VALUE_BYTES_MIN:
-                named = self._as_argument(key, found, held.whose[3], held.keep_too)
-            else:
-                named = self._as_argument(key, found, b"", None)
-            for position in positions:
-                held.filled[position] = named
-        elif found[0] == outcome.PICKLE or found[0] == outcome.BLOB:
-            held.filled[positions[0]] = self.references.id_of(key), found
-        if len(held.slots) == 1:  # Forgotten last, so that whoever is cut off comes here again.
-            held.complete(outcome.arguments(held.blob, held.filled))
-        del held.slots[key]
-        return True
-
-    def _as_argument(self, key: Key, found: bytes, actor: bytes, keep: Keep | None) -> Named:
-        """Return what stands for an object's value in a call of this actor, or in a task."""
-        if len(found) >= COPIED_VALUE_BYTES_MIN:
-            is_new = self.taken.is_new(key)
-            times = 1 if actor else max(1, self.tasks.rounds.expected)
-            if not actor and self.references.is_at_node(key):
-                if self.taken.copied_for_good(key, len(found), times):
-                    found = outcome.AT_NODE  # It can't move any more: workers ask for it once.
-            elif self.taken.copied(key, len(found), actor, times):
-                found = self.references.stored(key)
-            part = self.in_parcel(found, actor, keep) if is_new and keep is not None else None
-            if part is not None:
-                return *part, self.references.id_of(key)
-        if found[0] == outcome.STORED or found[0] == outcome.ELSEWHERE:
-            # What is on another node or on disk is fetched by who needs it, where that runs.
-            self.references.share(key)
-        identity = self.process + key.to_bytes(8, "big") if isinstance(key, int) else key
-        return identity, found
 
     @property
     def has_unsent(self) -> bool:
@@ -250,8 +135,8 @@ class Session:
         while references.news:  # A held call that fails is the outcome another waits for.
             news = references.news[:]
             arrived += news
-            if self.held:
-                self._serve_held(news)
+            if self.resolver.waiting:
+                self.resolver.arrived(news)
             del references.news[: len(news)]
         if not more_follow:  # Into the outbox: the shell looks there, and nobody else calls.
             if self.tasks.ready:
@@ -280,22 +165,6 @@ class Session:
             return False
         return True
 
-    def _serve_held(self, news: list[Key]) -> None:
-        waiting, results, process = self.held, self.results, self.process
-        for key in news:
-            if key in waiting and key in results:
-                for held in waiting[key]:
-                    is_small = len(results[key]) < COPIED_VALUE_BYTES_MIN
-                    if is_small and held.blob is ONE_NONE and type(key) is int and held.slots:
-                        # As mostly, f(g(x)): what _fill() does, for a third.
-                        made = with_one(results[key], process + key.to_bytes(8, "big"))
-                        if made is not None:
-                            held.complete(made)
-                            held.slots.clear()
-                            continue
-                    self._fill(held, key)
-                del waiting[key]
-
     def follow(self, watch: Watch, keys: Collection[Key]) -> None:
         """Let a watch tell of these keys (too); those that are here have arrived, in this order."""
         awaited = keys if isinstance(keys, set) else set(keys)
@@ -319,119 +188,7 @@ class Session:
         if here:
             at_once(partial(watch.arrived.extend, here), partial(awaited.difference_update, here))
 
-    def call_actor(self, route: ActorRoute, call: ActorCall) -> None:
-        """Add a call to an actor's route."""
-        self.actors.call(route, call)
-
-    def hold_call(
-        self,
-        route: ActorRoute,
-        number: int,
-        method: str | bytes,
-        blob: bytes,
-        slots: Slots,
-    ) -> None:
-        """Complete an actor's call as soon as its arguments are here; the slots are its own now."""
-        self._hold(HeldActorCall(self.actors, route, number, method, blob, slots))
-
-    def arguments_ready(
-        self, blob: bytes, slots: Slots, actor: bytes = b"", keep: Keep | None = None
-    ) -> tuple[bytes, Sequence[ObjectId]] | None:
-        """Return arguments with their references filled in, and what inputs_in() says of them.
-
-        None: one is not here, or an error, so the call has to be held.
-
-        Args:
-            blob: the arguments, with None in the place of each reference.
-            slots: these places.
-            actor: who is called; empty for a task.
-            keep: is given what else the call needs from now on; None: it can't keep anything.
-        """
-        results, taken = self.results, self.taken
-        for key in slots:
-            found = results.get(key)
-            if found is None or found[0] == outcome.ERROR:
-                return None
-        first = next(iter(slots))
-        shared = taken.shared.get(first)
-        if shared is not None and shared.slots == slots:
-            arguments = shared.with_others(blob, results)
-            if arguments is not None:
-                return arguments, shared.inputs
-        filled: Filled = {}
-        for key, positions in slots.items():
-            named = self._as_argument(key, results[key], actor, keep)
-            for position in positions:
-                filled[position] = named
-        if taken.came_again(slots, filled):
-            taken.shared[first] = SharedArguments(slots, filled)
-        return outcome.arguments(blob, filled), inputs_in(filled)
-
-    def hold_task(self, task_class: TaskClass, blob: bytes, slots: Slots, keep: object) -> int:
-        """Do as submit_held() does, with a number among those of its like; returns that."""
-        level = level_of(self.held_tasks, slots)
-        number = self.tasks.held_numbers.take(task_class, level)
-        self.submit_held(task_class, number, blob, slots, keep, level)
-        return number
-
-    def hold_follower(self, task_class: TaskClass, key: Key, keep: object) -> int:
-        """Do as hold_task() does for a task whose only argument is an outcome: f(g(x))."""
-        if type(key) is not int or key in self.results or key in self.references.adopted:
-            return self.hold_task(task_class, ONE_NONE, {key: ONLY}, keep)
-        before = self.held_tasks.get(key & TASK_NUMBER_MAX)
-        level = 0 if before is None else before.level + 1
-        number = self.tasks.held_numbers.take(task_class, level)
-        held = HeldTask(self, task_class, number, ONE_NONE, {key: ONLY}, keep, level)
-        held.since = self.now
-        self.held_tasks[number] = held
-        if key in self.held:
-            self.held[key].append(held)
-        else:
-            self.held[key] = [held]
-        return number
-
-    def linger(self, task_class: TaskClass, blob: bytes, inside: list[Key], keep: object) -> int:
-        """Hold a task while values of refs inside are about to come; returns its number, else 0."""
-        slots = self.lingering.slots_for(inside)
-        if not slots:
-            return 0
-        level = level_of(self.held_tasks, slots)
-        number = self.tasks.held_numbers.take(task_class, level)
-        held = HeldTask(self, task_class, number, blob, slots, keep, level)
-        # Not hold_task(): one that is held before it lingers would, cut off there, never be let go.
-        self.lingering.tasks[number] = self.held_tasks[number] = held
-        self._hold(held)
-        return number
-
-    def submit_held(
-        self,
-        task_class: TaskClass,
-        number: int,
-        blob: bytes,
-        slots: Slots,
-        keep: object,
-        level: int = 0,
-    ) -> None:
-        """Submit a numbered task as soon as its arguments are here; the slots are its own now."""
-        held = HeldTask(self, task_class, number, blob, slots, keep, level)
-        self.held_tasks[number] = held
-        self._hold(held)
-        if self.tasks.ready:
-            self.tasks.close_ready()
-
-    def arguments_now(self, blob: bytes, slots: Slots | None) -> bytes | None:
-        """Return complete arguments; None where an outcome is an error, or not here yet."""
-        if not slots:
-            return blob
-        for key in slots:
-            found = self.results.get(key)
-            if found is None or found[0] in (outcome.ELSEWHERE, outcome.ERROR):
-                return None
-        complete: list[bytes] = []
-        self.resolve(blob, slots, complete.append, None)
-        return complete[0]
-
-    def arguments_later(self, route: ActorRoute, blob: bytes, slots: Slots) -> None:
+    def arguments_later(self, route: ActorRoute, record: ArgumentRecord, ref_args: RefArgs) -> None:
         """Send the arguments of an actor that the node knows of as soon as they are here."""
 
         # What it waits for must come even where the actor is killed meanwhile: hence the default.
@@ -442,48 +199,26 @@ class Session:
             self.outbox.call(messages.ACTOR_ARGUMENTS, route.actor, None, found)
             self.actors.state_changed(route.actor, DEAD, None, None, 0, found)
 
-        whose = (number_of(route.actor), 1, "__init__", route.actor)
-        self.resolve(blob, slots, complete, fail, whose)
+        origin = Origin(number_of(route.actor), 1, "__init__", route.actor)
+        self.resolver.add(WaitingCall(record, ref_args, origin, complete, fail))
 
     def name_of(self, number: int) -> str:
         """Return the name of a task or call that has no outcome yet, for its error; "": it has."""
         route = self.actors.by_number.get(number)
         if route is not None:
             return name_of(route.pending[number].method)
-        held = self.held_tasks.get(number)
-        return self.tasks.name_of(number) if held is None else held.task_class.name_in(held.blob)
+        held = self.resolver.tasks.get(number)
+        return self.tasks.name_of(number) if held is None else name_of(held.origin.name)
 
     def cancel_unsent(self, number: int, found: bytes) -> bool:
         """End a task or call that has not left this process; False: it has."""
-        held = self.held_tasks.get(number)
+        held = self.resolver.tasks.get(number)
         if held is not None:
             held.fail(found)
         elif not (self.actors.cancel_unsent(number, found) or self.tasks.cancel(number, found)):
             return False
         self.after_arrival()
         return True
-
-    def map_batch(
-        self,
-        task_class: TaskClass,
-        data: bytes,
-        count: int,
-        keep: list[Any],
-        slots: Slots,
-    ) -> TaskBatch:
-        """Submit a map's batch, at once or when the refs among its items are here."""
-        batch = self.tasks.map_batch(task_class, data, count, keep)
-        if not slots:
-            self.tasks.submit_batch(batch)
-            return batch
-
-        def complete(filled: bytes) -> None:
-            batch.payload = filled
-            self.tasks.submit_batch(batch)
-
-        # An item that is an error travels on: it must not end the others of its batch.
-        self.resolve(data, slots, complete, None, (batch.first, count, task_class.spec.name, b""))
-        return batch
 
     def mend(self) -> None:
         """Complete what an exception from outside has left half done of a call or a message.
@@ -493,7 +228,8 @@ class Session:
         """
         self.tasks.mend()
         self.actors.mend()
-        awaited = {*self.held, *self.callbacks}.union(*(watch.keys for watch in self.watches))
+        awaited = {*self.resolver.waiting, *self.callbacks}
+        awaited.update(*(watch.keys for watch in self.watches))
         self.references.news.extend(key for key in awaited if key in self.results)
 
     def statistics(self) -> dict[str, int]:
@@ -503,7 +239,7 @@ class Session:
             **self.tasks.statistics(),
             **self.actors.statistics(),
             "streams": len(self.streams.open),
-            "held_calls": len({id(call) for calls in self.held.values() for call in calls}),
+            "held_calls": len(list(self.resolver.calls())),
         }
 
     def check(self) -> None:
@@ -511,6 +247,7 @@ class Session:
         self.references.check()
         self.tasks.check()
         self.actors.check()
+        self.resolver.check()
         for number, stream in self.streams.open.items():
             assert stream.number == number
             assert 0 <= stream.consumed <= stream.arrived, "an item taken before it came"
@@ -520,10 +257,6 @@ class Session:
         for watch in self.watches:
             told = self.results.__contains__ if watch.purpose == Purpose.PLACE else self._has
             assert all(key in news or not told(key) for key in watch.keys), "news untold"
-        for key, calls in self.held.items():
-            assert calls, f"nobody waits for {key!r}"
-            assert key in news or key not in self.results, f"{key!r} was not filled in"
-            assert all(key in call.slots or not call.slots for call in calls)
 
     def _has(self, key: Key) -> bool:
         return self.results.get(key, outcome.ELSEWHERE_OUTCOME)[0] != outcome.ELSEWHERE
@@ -652,7 +385,7 @@ class Session:
         if message[4] is not None:
             self.outbox.connect(message[4], message[5])
         shape = self.tasks.classes[message[3]].shape
-        self.tasks.leases.granted(shape, message[4], recalled=message[6])
+        self.tasks.leases.granted(shape, message[4], is_revoked=message[6])
 
     def _located(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
         if sender == self.node:

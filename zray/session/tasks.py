@@ -1,13 +1,12 @@
-"""Submitted tasks, and what to do when a worker dies.
+"""The tasks that one process has submitted: batching, routing, outcomes and retries.
 
-What    Tasks of one class (function + options) gather in an open batch; a batch is one message
-        and one queue entry at the node. A batch of one goes straight to a worker where the caller
-        works synchronously (leases.py). Outcomes come from workers directly, so
-        when one dies the session asks the node which tasks it no longer has, and sends those again.
-Never   reads a clock: the shell says when to flush and when to reconcile.
+Tasks of one class (a function with its options) gather in an open batch, which is one message and
+one queue entry. A batch goes to a leased worker (worker_leases.py) or to the node. Workers send
+outcomes straight to the submitter. So after a worker has died, the session asks the node which
+tasks it no longer has, and submits those again. The I/O layer decides when to flush and to ask.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -20,12 +19,11 @@ from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORTH_A_WORKE
 from zray.protocol.packing import pack_bytes, packb
 from zray.protocol.specs import TaskSpec
 
-from .batches import MODE_CALLS, MODE_MAP, TaskBatch, TaskClass
-from .leases import Leases
+from .batches import MODE_CALLS, TaskBatch, TaskClass
 from .outbox import Outbox
 from .ready_tasks import HeldNumbers, ReadyTasks
 from .references import Key, References
-from .rounds import Rounds
+from .worker_leases import WorkerLeases
 
 
 class Tasks:
@@ -46,14 +44,7 @@ class Tasks:
         self.batches: dict[int, TaskBatch] = {}
         self.cancelled: dict[int, bytes] = {}
         """What becomes of tasks that are cancelled at a leased worker, should it give them back."""
-        self.leases = Leases(
-            outbox,
-            references,
-            self.batches,
-            enqueue=self.enqueue,
-            failed=self.failed,
-        )
-        self.rounds = Rounds(self.leases)
+        self.leases = WorkerLeases(outbox, references, self.batches, self.enqueue)
         self.split_values: Callable[[bytes, int], bytes] = lambda values, _item: values
         """Set by the shell: pick one item out of a pickled list, as an outcome."""
 
@@ -94,9 +85,7 @@ class Tasks:
         number = task_class.open_first + len(calls)
         task_class.open_bytes += len(arguments)
         if keep is not None:
-            kept = task_class.open_keep
-            if not kept or kept[-1] is not keep:
-                kept.append(keep)
+            task_class.open_keep.append(keep)
         calls.append(arguments)  # Last: from here on it is submitted, whoever is cut off.
         if len(calls) >= task_class.together or task_class.open_bytes >= BATCH_BYTES_MAX:
             self._close(task_class)
@@ -120,47 +109,30 @@ class Tasks:
     def close_ready(self) -> None:
         """Make batches of the tasks that have become ready."""
         for first, tasks in self.ready.batches():
-            batch = self.batches.get(first)
-            if batch is None:  # Else whoever made it was cut off.
-                classes, calls, keeps, inputs = zip(*tasks, strict=True)
-                parts = self._parts_of_round(classes[0], len(tasks), inputs[0])
-                if parts:
-                    self._ready_round(classes[0], first, parts, calls, keeps)
-                    continue
-                payload = pack_bytes(calls)
-                batch = TaskBatch(classes[0], first, len(tasks), MODE_CALLS, payload, [*keeps])
-                batch.inputs = inputs[0]
-                self._add(batch)
-            self.ready.left(first, batch.count)
-
-    def _ready_round(
-        self,
-        task_class: TaskClass,
-        first: int,
-        parts: list[slice],
-        calls: Sequence[bytes],
-        keeps: Sequence[object],
-    ) -> None:
-        """Divide tasks among leased workers whose arguments have come: new weights, mostly."""
-        self.rounds.submitted(task_class, len(calls))
-        for part in parts:
-            number, count = first + part.start, part.stop - part.start
-            payload, keep = pack_bytes(calls[part]), [*keeps[part]]
-            batch = TaskBatch(task_class, number, count, MODE_CALLS, payload, keep)
-            self.batches[number] = batch
-            self.leases.takes_part(batch)
-            self.ready.left(number, count)
+            made = self.batches.get(first)  # It exists if an exception has interrupted this loop.
+            if made is not None:
+                self.ready.left(first, made.count)
+                continue
+            classes, calls, keeps, inputs = zip(*tasks, strict=True)
+            closed = partial(self.ready.left, first, len(tasks))
+            self._route(
+                classes[0], first, calls, [each for each in keeps if each], inputs[0], closed
+            )
 
     def map_batch(
-        self, task_class: TaskClass, items: bytes, count: int, keep: list[object]
+        self, task_class: TaskClass, mode: int, count: int, keep: list[object]
     ) -> TaskBatch:
-        """Return a batch of ``count`` tasks whose arguments lie in one pickled list, unsent."""
-        return TaskBatch(task_class, self.take_numbers(count), count, MODE_MAP, items, keep)
+        """Return a batch for ``count`` items of a map, which has no payload yet."""
+        batch = TaskBatch(task_class, self.take_numbers(count), count, mode, b"", keep)
+        batch.values = []
+        return batch
 
     def submit_batch(self, batch: TaskBatch) -> None:
         """Send a batch made by map_batch()."""
         if not batch.sent:
-            self._add(batch)
+            self.leases.bypassed(batch.task_class, batch.count)
+            self.batches[batch.first] = batch
+            self.enqueue(batch, 0, batch.count)
 
     def watch_item(self, batch: TaskBatch, item: int) -> int:
         """Make one item of a map an object of its own, now or when it arrives."""
@@ -172,142 +144,86 @@ class Tasks:
                     self.references.arrived(number, self.split_values(values, item - low))
         return number
 
-    def abandon(self, batches: list[TaskBatch], made: frozenset[int], chunk: int) -> None:
+    def abandon(self, batches: list[TaskBatch], made: frozenset[int]) -> None:
         """A map's sequence is gone: outcomes that nobody else refers to go with it."""
-        for position, batch in enumerate(batches):
+        start = 0
+        for batch in batches:
             batch.abandoned = True
             batch.values = []
             numbers = range(batch.first, batch.first + batch.count)
             # C code looks at each of a million items. Few have outcomes outside the batch's values.
             for number in filter(self.results.__contains__, numbers):
-                if position * chunk + number - batch.first not in made:
+                if start + number - batch.first not in made:
                     self.references.garbage.append(number)
+            start += batch.count
 
     def close_open(self) -> None:
-        """Turn every open batch into a message, but for those that wait for a leased worker."""
-        self.leases.is_free = False
-        classes = list(self.open.values())
-        if self.rounds.expected and len(classes) == 1 and self._close_round(classes[0]):
-            return
-        by_itself = len(classes) == 1 or self._are_of_threads(classes)
-        for task_class in classes:
-            if self.leases.is_quick and self.leases.gathers(task_class):
-                continue
-            if by_itself and len(task_class.open_calls) == 1:
-                self._close_single(task_class)
-            else:
-                self._close(task_class, by_itself=by_itself)
-
-    def _close_round(self, task_class: TaskClass) -> bool:
-        """Divide the open tasks among leased workers; False: they are no round after all."""
-        calls = task_class.open_calls
-        parts = self._parts_of_round(task_class, len(calls), task_class.open_inputs)
-        if parts:
-            for batch in self._batches_of(task_class, [calls[part] for part in parts]):
-                self.leases.takes_part(batch)
-        return bool(parts)
-
-    def _parts_of_round(
-        self, task_class: TaskClass, count: int, inputs: Sequence[ObjectId]
-    ) -> list[slice]:
-        is_round = self.rounds.expected and not (self.batches or inputs)
-        return self.rounds.parts(task_class, count) if is_round else []
+        """Turn every open batch into messages."""
+        for task_class in list(self.open.values()):
+            self._close(task_class)
 
     def are_open_and_quick(self) -> bool:
         """Whether tasks wait to be sent that take less than their message does (any thread)."""
         return any(each.each_us < WORTH_A_WORKER_US for each in list(self.open.values()))
 
-    def _are_of_threads(self, classes: list[TaskClass]) -> bool:
-        """Whether open tasks may each be that of a thread that waits for it."""
-        return sum(len(each.open_calls) for each in classes) <= len(self.leases.threads) + 1
-
-    def _close_apart(self, number: int) -> None:
-        """Make batches of one where this task is among the open ones."""
-        for task_class in list(self.open.values()):
-            if 0 <= number - task_class.open_first < len(task_class.open_calls):
-                self._close(task_class, by_itself=True, apart=True)
-
     def cancel(self, number: int, found: bytes) -> bool:
-        """End a task that waits for a leased worker; False: it does not.
-
-        Args:
-            number: of the task.
-            found: its outcome.
-        """
-        self._close_apart(number)
-        if self.leases.cancel(number, found):
-            return True
+        """End a task that waits for a lease with the outcome `found`; False if it has been sent."""
+        self.close_open()
         batch = self.batch_of(number)
-        if batch is not None and batch.target is not None:
+        if batch is None:
+            return False
+        if batch.count == 1 and batch.first in self.leases.waiting:
+            self.failed(batch, 0, found)
+            return True
+        self.leases.withdraw(batch)
+        if batch.target is not None:
             self.cancelled[number] = found
         return False
 
-    def _close_single(self, task_class: TaskClass) -> None:
-        """Do as _close() does, for the one task of somebody who waits for it."""
-        calls, keep, first = task_class.open_calls, task_class.open_keep, task_class.open_first
-        batch = TaskBatch(task_class, first, 1, MODE_CALLS, packb(calls), keep)
-        batch.inputs = task_class.open_inputs
-        alone = not self.batches
-        self.batches[first] = batch
-        self._closed(task_class)
-        self.rounds.submitted(task_class, 1)
+    def _close(self, task_class: TaskClass) -> None:
+        first, calls = task_class.open_first, task_class.open_calls
+        keep, inputs = task_class.open_keep, task_class.open_inputs
+        self._route(task_class, first, calls, keep, inputs, partial(self._closed, task_class))
         if self.next_number == first + BATCH_TASKS_MAX:
-            self.next_number = first + 1
-        if not self._may_lease(batch) or not self.leases.takes(batch, alone=alone):
-            self.enqueue(batch, 0, 1)
-
-    def _close(
-        self, task_class: TaskClass, *, by_itself: bool = False, apart: bool = False
-    ) -> None:
-        calls = task_class.open_calls
-        parts = [calls]
-        if apart:
-            parts = [[call] for call in calls]
-        elif by_itself and not task_class.open_inputs:
-            parts = self.leases.parts(task_class, calls)
-        alone = not self.batches
-        for batch in self._batches_of(task_class, parts):
-            self._send(batch, alone=alone, by_itself=alone or by_itself)
-
-    def _batches_of(self, task_class: TaskClass, parts: list[list[bytes]]) -> Iterable[TaskBatch]:
-        """Make a batch of each part of the open tasks; none of them is sent yet."""
-        keep, first = task_class.open_keep, task_class.open_first
-        made: dict[int, TaskBatch] = {}
-        number = first
-        for part in parts:
-            batch = TaskBatch(task_class, number, len(part), MODE_CALLS, pack_bytes(part), keep)
-            batch.inputs = task_class.open_inputs
-            made[number] = batch
-            number += len(part)
-        self.batches.update(made)
-        self._closed(task_class)
-        self.rounds.submitted(task_class, number - first)
-        if self.next_number == first + BATCH_TASKS_MAX:
-            self.next_number = number
-        return made.values()
+            self.next_number = first + len(calls)
 
     def _closed(self, task_class: TaskClass) -> None:
-        """What was open of a class is a batch now."""
         task_class.open_calls, task_class.open_keep, task_class.open_bytes = [], [], 0
         self.open.pop(task_class.number, None)
 
-    def _add(self, batch: TaskBatch) -> None:
-        alone = not self.batches
-        self.batches[batch.first] = batch
-        count = batch.count if batch.mode == MODE_CALLS else BATCH_TASKS_MAX  # A map is no round.
-        self.rounds.submitted(batch.task_class, count)
-        self._send(batch, alone=alone, by_itself=alone)
+    def _route(
+        self,
+        task_class: TaskClass,
+        first: int,
+        calls: Sequence[bytes],
+        keep: list[object],
+        inputs: Sequence[ObjectId],
+        closed: Callable[[], None],
+    ) -> None:
+        """Split tasks into batches for leased workers, or send them to the node as one.
 
-    def _send(self, batch: TaskBatch, *, alone: bool, by_itself: bool) -> None:
-        if by_itself and self._may_lease(batch) and self.leases.takes(batch, alone=alone):
-            return
-        self.leases.for_the_node(batch)
-        self.enqueue(batch, 0, batch.count)
-
-    @staticmethod
-    def _may_lease(batch: TaskBatch) -> bool:
-        # One whose inputs are elsewhere is better off there than with a worker that is lent to us.
-        return batch.mode == MODE_CALLS and batch.task_class.may_lease and not batch.inputs
+        `closed` is called after the batches exist and before they are sent: mend() relies on that.
+        """
+        sizes: list[int] = []
+        # A task with remote inputs is better off where those are.
+        if task_class.may_lease and not inputs:
+            sizes = self.leases.plan(task_class, len(calls))
+        else:
+            self.leases.bypassed(task_class, len(calls))
+        made: dict[int, TaskBatch] = {}
+        start = 0
+        for size in sizes or (len(calls),):
+            payload = pack_bytes(calls[start : start + size])
+            batch = TaskBatch(task_class, first + start, size, MODE_CALLS, payload, keep)
+            batch.inputs, made[batch.first] = inputs, batch
+            start += size
+        self.batches.update(made)
+        closed()
+        for batch in made.values():
+            if sizes:
+                self.leases.submit(batch)
+            else:
+                self.enqueue(batch, 0, batch.count)
 
     def enqueue(
         self,
@@ -346,19 +262,6 @@ class Tasks:
             self._results_again(first + low, count, outcomes)
             return
         references, returns = self.references, max(1, batch.task_class.returns)
-        if (
-            batch.count == count == len(outcomes) == returns == 1
-            and low == 0
-            and not (special or references.dropped or references.publish or references.doubtful)
-            and not (batch.done[0] or batch.abandoned)
-        ):
-            # One task whose caller waits for it: all below, for less.
-            self.results[first] = outcomes[0]
-            if any(references.waiting):
-                references.news.append(first)
-            batch.done[0] = 1
-            self._finish(batch)
-            return
         if not 0 <= low < low + count <= batch.count or len(outcomes) != count * returns:
             raise RemoteProtocolError(
                 f"{len(outcomes)} RESULTS of items {low} to {low + count} of {batch.count}"
@@ -435,18 +338,13 @@ class Tasks:
 
     def _finish(self, batch: TaskBatch) -> None:
         """Every item has its outcome."""
-        if batch.target is not None:
-            self.leases.done(batch)
-        elif self.leases.line:
-            self.leases.line.pop(batch.first, None)
+        self.leases.finished(batch)
         if self.cancelled:
             for number in range(batch.first, batch.first + batch.count):
                 self.cancelled.pop(number, None)
         batch.keep = []
         batch.payload = b""
         del self.batches[batch.first]
-        if not self.batches:
-            self.rounds.ended()
 
     def failed(self, batch: TaskBatch, item: int, outcome_bytes: bytes) -> None:
         """End one item with an error outcome."""
@@ -491,7 +389,7 @@ class Tasks:
 
     def worker_died(self, worker: ProcessId, reason: str) -> list[TaskBatch]:
         """A worker is gone: returns leased batches that may not run again (max_retries 0)."""
-        self.leases.worker_died(worker)
+        self.leases.held.pop(worker, None)
         ran = [batch for batch in self.batches.values() if batch.target == worker]
         lost = [(batch, low, high) for batch in ran for low, high in batch.missing()]
         return [batch for batch, low, high in lost if self.again(batch, low, high)]
@@ -512,49 +410,41 @@ class Tasks:
         return spent
 
     def given_back(self, worker: ProcessId, first: int, low: int, high: int) -> None:
-        """GIVEN_BACK: a leased worker will not run these, which wait behind a long one.
-
-        Each becomes a batch of its own, for another worker or the node.
-        """
+        """GIVEN_BACK: a leased worker has requeued the end of a batch. The node gets it."""
         batch = self.batches.get(first)
-        if batch is None or batch.target != worker or not low < high <= batch.count:
-            return  # The worker has died since.
-        if low < 1 and (low < 0 or batch.count > 1):
-            raise RemoteProtocolError("GIVEN_BACK of the first of several tasks")
-        if batch.count == 1:
-            batch.sent = False  # Who is cut off from here on has it sent to the node.
-            batch.target = None
-            self.leases.given_back(worker, first)
-            self._send_elsewhere(batch, self.cancelled.pop(first, None))
-            return
-        self.leases.given_back(worker, None)
-        calls = msgpack.unpackb(batch.payload)
-        for item in range(low, high):
-            number = first + item
-            found = self.cancelled.pop(number, None)
-            if not batch.done[item] and number not in self.batches:
-                single = TaskBatch(
-                    batch.task_class, number, 1, MODE_CALLS, packb([calls[item]]), batch.keep
-                )
-                self.batches[number] = single
-                self._send_elsewhere(single, found)
-        batch.count, batch.payload = low, packb(calls[:low])
-        del batch.done[low:]
-        if batch.done.find(0) < 0:
-            self._finish(batch)
-
-    def _send_elsewhere(self, single: TaskBatch, cancelled: bytes | None) -> None:
-        if cancelled is not None:
-            self.failed(single, 0, cancelled)
-        elif not self.leases.takes(single, alone=False):
-            self.enqueue(single, 0, 1)
+        if batch is None or batch.target != worker or not 0 <= low < high <= batch.count:
+            return  # The worker has died since, or this message is handled a second time.
+        self.leases.stalled(worker)
+        if low:
+            calls = msgpack.unpackb(batch.payload)
+            rest = TaskBatch(
+                batch.task_class,
+                first + low,
+                high - low,
+                MODE_CALLS,
+                packb(calls[low:]),
+                batch.keep,
+            )
+            rest = self.batches.setdefault(rest.first, rest)
+            batch.count, batch.payload, batch.done = low, packb(calls[:low]), batch.done[:low]
+            if batch.done.find(0) < 0:
+                self._finish(batch)
+        else:
+            rest = batch
+            self.leases.finished(batch)
+            rest.sent, rest.target = False, None  # From here on mend() would send it.
+        for item in range(rest.count) if self.cancelled else ():
+            if (found := self.cancelled.pop(rest.first + item, None)) is not None:
+                self.failed(rest, item, found)
+        for start, end in [] if rest.sent else list(rest.missing()):
+            self.enqueue(rest, start, end)
 
     def unfinished(self) -> list[list[int]]:
         """Return [first, low, high] of everything the node should have: for RECONCILE."""
         return [
             [batch.first, low, high]
             for batch in self.batches.values()
-            if batch.target is None and batch.first not in self.leases.line
+            if batch.target is None and batch.first not in self.leases.waiting
             for low, high in batch.missing()
         ]
 
@@ -572,7 +462,7 @@ class Tasks:
         for batch in list(self.batches.values()):
             if batch.done.find(0) < 0:
                 self._finish(batch)
-            elif not batch.sent and batch.first not in self.leases.line:
+            elif not batch.sent and batch.first not in self.leases.waiting:
                 self.enqueue(batch, 0, batch.count)
         self.leases.mend()
 

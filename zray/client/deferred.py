@@ -1,14 +1,15 @@
-"""Calls that a finalizer or the handler of a signal makes in the middle of zray's own work.
+"""Calls that a finalizer or a signal handler makes while its thread is inside zray.
 
-What    The collector runs a __del__, and the interpreter a signal's handler, between any two
-        bytecodes: also where this thread has half changed what the session knows. What they submit
-        there is put off until that is over, and begun in the order made. The reference they
-        are given at once gets what comes of it.
-Never   takes a lock in the thread that calls it, or waits there.
+Python runs a ``__del__`` method or a signal handler between any two bytecodes, so it may find the
+session half updated and must not change it. Its call is encoded at once, queued here, and submitted
+by another thread. The reference that the caller gets is a placeholder which later receives the
+outcome. While the queue is not empty, other actor calls wait for it or join it, which keeps the
+order of calls.
 """
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -25,20 +26,17 @@ if TYPE_CHECKING:
     from zray.client.gets import Gets
 
 _NUMBERS = 4096
-"""Calls that can be put off at a time."""
+"""The most calls that can be deferred at a time."""
 _END_S = 2.0
 
 
-class PutOff:
-    """What one process has put off.
-
-    Args:
-        runtime: of the process.
-    """
+class DeferredCalls:
+    """The deferred calls of one process."""
 
     def __init__(self, runtime: Gets) -> None:
         self._runtime = runtime
-        self._calls: deque[tuple[list[int], Callable[[], Any]]] = deque()
+        self.calls: deque[tuple[list[int], Callable[[], Any]]] = deque()
+        """A call stays in the queue until it has been submitted."""
         self._come: deque[tuple[int, ObjectRef[Any]]] = deque()
         """Whose outcomes are here, to be passed on."""
         self._numbers = iter(range(0))
@@ -52,7 +50,7 @@ class PutOff:
         self._numbers = iter(range(first, first + _NUMBERS))
 
     def add(self, call: Callable[[], Any], returns: int = 1) -> Any:
-        """Put off a call that returns a reference, several or none; returns as many for it."""
+        """Queue a call, and return a placeholder for each reference that it returns."""
         if returns < 0:
             raise errors.ReentrantWaitError(
                 "a finalizer or handler that has come in the middle of zray's own work can't follow"
@@ -64,33 +62,45 @@ class PutOff:
                 f"finalizers and handlers have made more than {_NUMBERS} calls in the middle of one"
                 " step of zray's own work"
             )
-        self._calls.append((numbers, call))
+        self.calls.append((numbers, call))
         self._runtime.wake.set()
         made: list[ObjectRef[Any]] = [ObjectRef(self._runtime, number) for number in numbers]
         return made if returns > 1 else made[0] if made else None
 
     def begin(self) -> None:
-        """Begin what waits, in a thread that may run user code.
+        """Start submitting the queue. The background thread must not run user code itself."""
+        if (self.calls or self._come) and not self._lock.locked():
+            self._start()
 
-        Called by the background thread; or by the program's loop, which is such a thread itself.
-        """
-        if (self._calls or self._come) and self._lock.acquire(False):
-            if self._runtime.loop is not None:
-                self._work()
-                return
-            threading.Thread(target=self._work, name="zray-put-off", daemon=True).start()
+    def drain(self) -> None:
+        """Wait until the queue is empty. Ctrl-C ends the wait and loses none of the calls."""
+        while self.calls:
+            thread = self._start()
+            if thread is not None:
+                thread.join()
+
+    def _start(self) -> threading.Thread | None:
+        if self._runtime.loop is None:
+            thread = threading.Thread(target=self._work, name="zray-deferred", daemon=True)
+            with contextlib.suppress(RuntimeError):  # No threads start at interpreter shutdown.
+                thread.start()
+                return thread
+        self._work()
+        return None
 
     def finish(self) -> None:
-        """The session ends: begin what has not begun."""
-        if (self._calls or self._lock.locked()) and self._lock.acquire(timeout=_END_S):
-            self._work()
+        """Submit the rest of the queue before the session ends."""
+        if self.calls:
+            self._work(_END_S)
 
-    def _work(self) -> None:
+    def _work(self, timeout_s: float = -1) -> None:
+        if not self._lock.acquire(timeout=timeout_s):
+            return
         try:
             with self._runtime.lock:
                 self._renew()
-            while self._calls:
-                numbers, call = self._calls.popleft()
+            while self.calls:
+                numbers, call = self.calls[0]
                 try:
                     made = call()
                     refs = made if isinstance(made, list) else [made]
@@ -100,10 +110,14 @@ class PutOff:
                     found = outcome.error(encode_exception(error, where="a finalizer or handler"))
                     for number in numbers:
                         self._arrive(number, found, [])
+                finally:
+                    self.calls.popleft()
             while self._come:
                 self._pass_on(*self._come.popleft())
         finally:
             self._lock.release()
+        if self.calls or self._come:  # begin() may have found the lock taken.
+            self._runtime.wake.set()
 
     def _follow(self, number: int, made: ObjectRef[Any]) -> None:
         def come() -> None:

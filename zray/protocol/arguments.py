@@ -1,0 +1,153 @@
+"""The argument record: the one wire format for the arguments of a task or an actor call.
+
+A record has an entry for each argument that is a reference or a small array. All other arguments
+are pickled together as ``values``, so that an object which two of them share arrives as one object.
+A record that has nothing but inline ``values`` is sent as those bytes alone.
+
+This module never unpickles, so the node can use it to find names and dependencies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from zray.errors import RemoteProtocolError
+
+from . import legacy_arguments, outcome
+from .ids import ObjectId
+from .packing import packb, unpackb
+
+Position = int | str
+"""The index of a positional argument, or the name of a keyword argument."""
+Entry = tuple[ObjectId | None, bytes]
+"""The id of the referenced object (None for an array passed by value), and its outcome."""
+
+UNKNOWN_ITEM = -1
+"""Stands for the index of a map item if the items were pickled together."""
+
+_RECORD = bytes([outcome.RECORD])
+_IN_STORE = (outcome.STORED, outcome.ELSEWHERE)
+_new = tuple.__new__
+
+
+class StoredValues(NamedTuple):
+    """The location of pickled arguments that are too large for a message."""
+
+    object_id: ObjectId
+    outcome: bytes
+    start: int = 0
+    nbytes: int = 0
+    """With ``start``, the part of a slab. Zero means that the values fill the whole object."""
+
+
+class ArgumentRecord(NamedTuple):
+    """The arguments of one call."""
+
+    values: bytes | StoredValues
+    """A blob of ``args``, or of ``[args, kwargs]``, with None at the position of each entry."""
+    entries: dict[Position, Entry]
+    nested: dict[ObjectId, bytes | None]
+    """The references inside ``values``, each with its value if the submitter waited for it."""
+    name: str = ""
+    """Replaces the name in the task's spec."""
+
+    def pack(self) -> bytes:
+        """Return the record as it is sent."""
+        values, entries, nested, name = self
+        if isinstance(values, bytes) and not (entries or nested or name):
+            return values
+        return _RECORD + packb(self)
+
+    def stored(self) -> dict[ObjectId, bytes]:
+        """Return the outcomes of the objects that the worker must read from an object store."""
+        found = {
+            object_id: location
+            for object_id, location in self.entries.values()
+            if object_id is not None and location[0] in _IN_STORE
+        }
+        if not isinstance(self.values, bytes):
+            found[self.values.object_id] = self.values.outcome
+        return found
+
+
+def unpack_record(data: bytes) -> ArgumentRecord:
+    """Return the record of packed arguments, including those that older releases stored."""
+    fields: Sequence[Any]
+    if data[:1] == _RECORD:
+        fields = unpackb(data[1:], strict_map_key=False)
+    else:
+        fields = legacy_arguments.record_fields(data)
+    if isinstance(fields[0], bytes):
+        return _new(ArgumentRecord, fields)
+    return ArgumentRecord(StoredValues(*fields[0]), *fields[1:])
+
+
+def stored_inputs(data: bytes) -> dict[ObjectId, bytes]:
+    """Return ArgumentRecord.stored() of packed arguments."""
+    return {} if not data or data[0] in outcome.VALUES else unpack_record(data).stored()
+
+
+def dependencies(data: bytes) -> tuple[ObjectId, ...]:
+    """Return the objects that must exist for a task with these arguments to run again."""
+    record = unpack_record(data)
+    return (*record.stored(), *record.nested)
+
+
+# -- batches ---------------------------------------------------------------------------------------
+
+
+def calls_in(payload: bytes) -> list[bytes]:
+    """Return the packed arguments of each task of a batch, or nothing if it is malformed."""
+    try:
+        return list(unpackb(payload))
+    except Exception:  # msgpack raises a dozen types for malformed input.
+        return []
+
+
+def task_name(calls: Sequence[bytes], item: int) -> str:
+    """Return the name in the arguments of one task, or "" if there is no readable name."""
+    try:
+        name: object = unpack_record(calls[item]).name
+    except Exception:  # The worker reports malformed arguments when it runs the task.
+        return ""
+    return name if isinstance(name, str) else ""
+
+
+def references_in_batch(payload: bytes, *, is_map: bool) -> list[tuple[int, list[ObjectId]]]:
+    """Return the index of each task that takes references, with their ids, for the lineage.
+
+    Raises:
+        RemoteProtocolError: the batch is malformed.
+    """
+    try:
+        if is_map:
+            record = unpack_record(payload)
+            found = [
+                (item, [object_id])
+                for item, (object_id, _outcome) in record.entries.items()
+                if isinstance(item, int) and object_id is not None
+            ]
+            found.append((UNKNOWN_ITEM, _references(record._replace(entries={}))))
+        else:
+            found = list(enumerate(map(_references, map(unpack_record, unpackb(payload)))))
+    except Exception as error:  # msgpack raises a dozen types for malformed input.
+        raise RemoteProtocolError(f"a batch that can't be read: {error!r}") from None
+    return [(item, object_ids) for item, object_ids in found if object_ids]
+
+
+def references_in_row(row: list[Any], payload: bytes) -> list[tuple[int, list[ObjectId]]] | None:
+    """Return references_in_batch() for a row of SUBMIT, or None if the batch is malformed."""
+    _class_number, _first, _count, _low, _high, mode, *_rest = row
+    try:
+        return references_in_batch(payload, is_map=bool(mode))
+    except RemoteProtocolError:
+        return None
+
+
+def _references(record: ArgumentRecord) -> list[ObjectId]:
+    object_ids = [object_id for object_id, _outcome in record.entries.values() if object_id]
+    object_ids += record.nested
+    if isinstance(record.values, bytes):
+        object_ids += legacy_arguments.references_in_pickle(record.values)
+    return list(dict.fromkeys(object_ids))

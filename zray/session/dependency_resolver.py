@@ -1,0 +1,344 @@
+"""Resolves the references among a call's arguments before the call is sent.
+
+A reference that is an argument is a hard dependency: the call waits until its outcome is known and
+fails if that is an error. A small value is copied into the argument record. A large value is named
+by its location, and so is a mid-sized one after it has been copied often.
+
+A reference nested inside an argument of a task, as in ``f.remote([g.remote(x)])``, is a soft
+dependency. Such a task usually calls get(), and if it started at once it would block a worker and
+the node would fork another. So it waits here while the values keep arriving, and takes the small
+ones along. It leaves without them if they are late.
+
+An asynchronous exception may interrupt any method. Each step can therefore be repeated, and a call
+forgets a dependency only after it has acted on it. All methods need the session's lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from zray.protocol import outcome
+from zray.protocol.arguments import ArgumentRecord, Entry, Position
+from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, return_number
+from zray.protocol.limits import COPIED_BYTES_MAX, COPIED_VALUE_BYTES_MIN
+from zray.protocol.packing import pack_bytes
+from zray.protocol.purposes import Purpose
+
+from .actors import ActorCalls
+from .batches import MODE_MAP, TaskBatch, TaskClass
+from .references import Key, References
+from .routes import ActorRoute
+from .tasks import Tasks
+
+RefArgs = dict[Key, list[Position]]
+"""The positions that take the value of each reference. A soft dependency has no positions."""
+
+_TRACKED_MAX = 256
+_SOFT_REFS_MAX = 16
+"""A task with more nested references may want the first value before the last one exists."""
+_SOFT_TICKS = 4
+"""After the oldest task has waited for so many ticks, all stop waiting for soft dependencies."""
+_SOFT_PAUSE_MAX = 4096
+
+
+class Origin(NamedTuple):
+    """Identifies waiting calls for the state API."""
+
+    first: int
+    tasks: int
+    name: str | bytes
+    actor: bytes = b""
+
+
+class WaitingCall:
+    """A call with unresolved references.
+
+    Args:
+        record: receives an entry for each position as its reference is resolved.
+        ref_args: the unresolved references; the call removes them one by one.
+        origin: for the state API.
+        complete: is called with the finished record.
+        fail: is called with the outcome of an argument that is an error. If it is None, the error
+            becomes an entry and the worker raises it.
+    """
+
+    __slots__ = ("complete", "fail", "origin", "record", "ref_args", "since")
+
+    def __init__(
+        self,
+        record: ArgumentRecord,
+        ref_args: RefArgs,
+        origin: Origin,
+        complete: Callable[[bytes], None],
+        fail: Callable[[bytes], None] | None,
+    ) -> None:
+        self.record = record
+        self.ref_args = ref_args
+        self.origin = origin
+        self.complete = complete
+        self.fail = fail
+        self.since = 0.0
+
+
+class WaitingTask:
+    """The same for a task. Thousands may wait at a time, so it has methods and no closures."""
+
+    __slots__ = ("depth", "keep", "number", "record", "ref_args", "resolver", "since", "task_class")
+
+    def __init__(
+        self,
+        resolver: DependencyResolver,
+        task_class: TaskClass,
+        record: ArgumentRecord,
+        ref_args: RefArgs,
+        keep: object,
+    ) -> None:
+        self.resolver = resolver
+        self.task_class = task_class
+        self.record = record
+        self.ref_args = ref_args
+        self.keep = keep
+        self.since = 0.0
+        self.depth = 0
+        """The length of the longest chain of waiting tasks that this one depends on."""
+        for key in ref_args:
+            if type(key) is int and (before := resolver.tasks.get(key & TASK_NUMBER_MAX)):
+                self.depth = max(self.depth, before.depth + 1)
+        self.number = resolver.submitter.held_numbers.take(task_class, self.depth)
+
+    @property
+    def origin(self) -> Origin:
+        """Identify the task for the state API."""
+        return Origin(self.number, 1, self.record.name or self.task_class.spec.name)
+
+    def complete(self, arguments: bytes) -> None:
+        """Submit the task, unless it was cancelled."""
+        resolver, number = self.resolver, self.number
+        if number in resolver.tasks:
+            inputs = remote_inputs(self.record)
+            resolver.submitter.submit_numbered(
+                self.task_class, number, arguments, self.keep, inputs
+            )
+            resolver.tasks.pop(number, None)
+
+    def fail(self, error: bytes) -> None:
+        """End the task with an error outcome."""
+        resolver, number = self.resolver, self.number
+        if number in resolver.tasks:
+            for index in range(max(1, self.task_class.returns)):
+                resolver.references.arrived(return_number(number, index), error)
+            resolver.tasks.pop(number, None)
+
+
+Waiting = WaitingCall | WaitingTask
+
+
+def remote_inputs(record: ArgumentRecord) -> Sequence[ObjectId]:
+    """Return the stored arguments if any is not on this node: the scheduler weighs locality."""
+    for _object_id, location in record.entries.values():
+        if location == outcome.ELSEWHERE_OUTCOME:
+            return list(record.stored())
+    return ()
+
+
+class DependencyResolver:
+    """The calls of one process that wait for their arguments."""
+
+    def __init__(self, references: References, submitter: Tasks, actors: ActorCalls) -> None:
+        self.references = references
+        self.submitter = submitter
+        self._actors = actors
+        self._results = references.results
+        self.waiting: dict[Key, list[Waiting]] = {}
+        self.tasks: dict[int, WaitingTask] = {}
+        """The waiting tasks by number."""
+        self.clock: Callable[[], float] = float
+        """Set by the I/O layer. It only tells the state API how long a call has waited."""
+        self._copies: dict[Key, tuple[set[bytes], int]] = {}
+        """For each mid-sized value: the actors that got it, and the bytes of repeated copies."""
+        self.soft: dict[int, WaitingTask] = {}
+        """Tasks with soft dependencies, oldest first. While there are any, tick() must be run."""
+        self._oldest = (0, 0)
+        """The number of the oldest of them, and the ticks that it has waited."""
+        self._late: set[Key] = set()
+        self._pause = self._next_pause = 0
+        """Exponential backoff: so many tasks ignore their soft dependencies after a timeout."""
+
+    # -- adding calls ----------------------------------------------------------------------------
+
+    def resolve_now(self, record: ArgumentRecord, ref_args: RefArgs, actor: bytes = b"") -> bool:
+        """Add all entries to the record; return False if an outcome is missing or an error."""
+        results = self._results
+        for key in ref_args:
+            if key not in results or results[key][0] == outcome.ERROR:
+                return False
+        for key, positions in ref_args.items():
+            entry = self._entry(key, actor)
+            for position in positions:
+                record.entries[position] = entry
+        return True
+
+    def add(self, call: Waiting) -> None:
+        """Resolve the references whose outcomes are known, and wait for the others."""
+        call.since = self.clock()
+        references = self.references
+        for key in tuple(call.ref_args):
+            if key in self._results:
+                self._resolve(call, key)
+                continue
+            self.waiting.setdefault(key, []).append(call)
+            if type(key) is not int or key in references.adopted:  # Own outcomes arrive unasked.
+                references.locate(key, Purpose.PLACE)
+
+    def submit_task(
+        self,
+        task_class: TaskClass,
+        record: ArgumentRecord,
+        ref_args: RefArgs,
+        keep: object,
+    ) -> int:
+        """Submit a task now or after its dependencies; return its number."""
+        soft = self._soft_dependencies(record) if record.nested and not ref_args else None
+        if not soft and self.resolve_now(record, ref_args):
+            return self.submitter.submit(
+                task_class, record.pack(), keep or None, remote_inputs(record)
+            )
+        task = WaitingTask(self, task_class, record, soft or ref_args, keep)
+        if soft:
+            self.soft[task.number] = task  # First, or an interrupted task could miss its timeout.
+        self.tasks[task.number] = task
+        self.add(task)
+        return task.number
+
+    def add_actor_call(
+        self,
+        route: ActorRoute,
+        number: int,
+        method: str | bytes,
+        record: ArgumentRecord,
+        ref_args: RefArgs,
+    ) -> None:
+        """Give a call that is already queued on its route its arguments, after they resolve."""
+        complete = partial(self._actors.arguments_ready, route, number)
+        fail = partial(self._actors.argument_failed, route, number)
+        origin = Origin(number, 1, method, route.actor)
+        self.add(WaitingCall(record, ref_args, origin, complete, fail))
+
+    def submit_map(self, batch: TaskBatch, calls: Sequence[tuple[ArgumentRecord, RefArgs]]) -> None:
+        """Submit a batch of a map after the references among its items have resolved."""
+        packed = [b"" if ref_args else record.pack() for record, ref_args in calls]
+
+        def complete(index: int, arguments: bytes) -> None:
+            packed[index] = arguments
+            if all(packed) and not batch.sent:
+                batch.payload = packed[0] if batch.mode == MODE_MAP else pack_bytes(packed)
+                self.submitter.submit_batch(batch)
+
+        # An item that is an error is sent on, because it must not fail the rest of its batch.
+        origin = Origin(batch.first, batch.count, batch.task_class.spec.name)
+        complete(0, packed[0])
+        for index, (record, ref_args) in enumerate(calls):
+            if ref_args:
+                self.add(WaitingCall(record, ref_args, origin, partial(complete, index), None))
+
+    # -- resolving -------------------------------------------------------------------------------
+
+    def arrived(self, keys: Iterable[Key]) -> None:
+        """Resolve the references to outcomes that have just arrived."""
+        waiting = self.waiting
+        for key in keys:
+            if key in waiting and key in self._results:
+                for call in waiting[key]:
+                    self._resolve(call, key)
+                del waiting[key]
+
+    def _resolve(self, call: Waiting, key: Key) -> None:
+        positions, found = call.ref_args.get(key), self._results[key]
+        if positions is None:
+            return  # Another argument has failed, or a soft dependency has timed out.
+        if not positions:
+            if found[0] in outcome.VALUES:
+                call.record.nested[self.references.id_of(key)] = found
+        else:
+            if found[0] == outcome.ERROR:
+                self.references.unheard.dismiss(key)  # The dependent call reports the error.
+                if call.fail is not None:
+                    call.fail(found)
+                    call.ref_args.clear()
+                    return
+            entry = self._entry(key, call.origin.actor if type(call) is WaitingCall else b"")
+            for position in positions:
+                call.record.entries[position] = entry
+        if len(call.ref_args) == 1:
+            call.complete(call.record.pack())
+        del call.ref_args[key]
+
+    def _entry(self, key: Key, actor: bytes) -> Entry:
+        references, found = self.references, self._results[key]
+        if len(found) >= COPIED_VALUE_BYTES_MIN and self._is_copied_often(key, len(found), actor):
+            # A value that the node has cannot move any more, but workers can fetch it once.
+            at_node = not actor and references.is_at_node(key)
+            found = outcome.AT_NODE if at_node else references.stored(key)
+        if found[0] == outcome.STORED or found[0] == outcome.ELSEWHERE:
+            references.share(key)
+        return references.id_of(key), found
+
+    def _is_copied_often(self, key: Key, nbytes: int, actor: bytes) -> bool:
+        """Count a copy. The first for each actor is free: reading from the store costs more."""
+        if key not in self._copies and len(self._copies) >= _TRACKED_MAX:
+            self._copies.clear()
+        readers, repeated_bytes = self._copies.get(key) or (set[bytes](), 0)
+        if actor in readers:
+            repeated_bytes += nbytes
+        readers.add(actor)
+        self._copies[key] = readers, repeated_bytes
+        return repeated_bytes >= COPIED_BYTES_MAX
+
+    # -- soft dependencies -----------------------------------------------------------------------
+
+    def _soft_dependencies(self, record: ArgumentRecord) -> RefArgs:
+        if len(record.nested) > _SOFT_REFS_MAX:
+            return {}
+        nested = map(self.references.key_of, record.nested)
+        results, adopted = self._results, self.references.adopted
+        pending = [k for k in nested if type(k) is int and k not in results and k not in adopted]
+        if not pending or not self._late.isdisjoint(pending):
+            return {}
+        if self._pause:
+            self._pause -= 1
+            return {}
+        return {key: [] for key in pending}
+
+    def tick(self) -> None:
+        """Time out the soft dependencies if the oldest task has made no progress."""
+        for number in [number for number in self.soft if number not in self.tasks]:
+            del self.soft[number]
+            self._next_pause = 0
+        oldest = next(iter(self.soft), 0)
+        ticks = self._oldest[1] + 1 if oldest == self._oldest[0] else 1
+        self._oldest = oldest, ticks
+        if not oldest or ticks < _SOFT_TICKS:
+            return
+        if len(self._late) > 4 * _TRACKED_MAX:
+            self._late.clear()
+        for task in self.soft.values():
+            self._late.update(task.ref_args)
+            task.complete(task.record.pack())
+            task.ref_args.clear()
+        self.soft.clear()
+        self._pause = self._next_pause
+        self._next_pause = min(4 * self._next_pause + 4, _SOFT_PAUSE_MAX)
+
+    def calls(self) -> Iterable[Waiting]:
+        """Return each waiting call once."""
+        return dict.fromkeys(call for calls in self.waiting.values() for call in calls)
+
+    def check(self) -> None:
+        """Raise AssertionError if an invariant is broken."""
+        news = set(self.references.news)
+        for key, calls in self.waiting.items():
+            assert calls, f"no call waits for {key!r}"
+            assert key in news or key not in self._results, f"{key!r} was not resolved"
+            assert all(key in call.ref_args or not call.ref_args for call in calls)

@@ -1,0 +1,350 @@
+"""Worker leases: the submitter sends tasks straight to workers and bypasses the node's queue.
+
+There is one policy. Short tasks are pipelined to the leased worker with the least queued time, up
+to a bound, and the rest goes to the node. A synchronous caller is a pipeline of depth one; rounds
+of tasks, sliding windows and threads need no rules of their own.
+
+- Admission. Tasks use leases if the node's workers could finish all pending tasks of their function
+  within the bound, by the durations that workers have reported. An idle lease also takes any single
+  task. Full batches go to the node, whose cost per batch they amortize.
+- Acquisition. A batch that finds no idle lease requests another and waits for the node's answer: in
+  the queue it would take the very worker that it asks for. Refusals cause exponential backoff.
+- Release. A lease is returned if it is idle, if the node revokes it (after a turn, so that
+  competing submitters alternate), or if this process gives the node work for several workers.
+
+A worker that is stuck in a long task requeues what waits behind it (actors/long_tasks.py), so a
+wrong estimate delays other tasks by milliseconds and cannot deadlock them.
+
+This is a state machine without I/O. All methods need the session's lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from zray.protocol import messages
+from zray.protocol.ids import ProcessId
+from zray.protocol.limits import (
+    BATCH_TASKS,
+    LEASED_BACKLOG_US,
+    LEASED_TASK_US,
+    WORTH_A_WORKER_US,
+)
+from zray.protocol.units import CPU, RESOURCE_UNITS
+
+if TYPE_CHECKING:
+    from .batches import Shape, TaskBatch, TaskClass
+    from .outbox import Outbox
+    from .references import Key, References
+
+_BACKOFF_MIN, _BACKOFF_MAX = 2, 256
+"""Submissions between a refusal and the next request."""
+_FORK_AFTER_BACKOFF = 32
+"""The node forks workers only for its queue. After so many refusals it gets the work for once."""
+
+
+class Lease:
+    """A worker that this process may send tasks to."""
+
+    def __init__(self, worker: ProcessId, shape: Shape) -> None:
+        self.worker = worker
+        self.shape = shape
+        self.batches: dict[int, TaskBatch] = {}
+        """The batches in flight by their first number, in order."""
+        self.is_stalled = False
+        """The worker has requeued tasks: it takes no more until the running one has finished."""
+        self.is_revoked = False
+        """Others wait for the worker, so the lease lasts until the end of the turn."""
+        self.is_draining = False
+        """The lease takes no more tasks and is returned after the last one."""
+        self.was_used = True
+        self.known_classes: set[int] = set()
+        self.transferred: set[Key] = set()
+        """The references of the last batch. The worker pins those that repeat."""
+
+    @property
+    def queued_us(self) -> float:
+        """The estimated time of the tasks in flight; infinite if nothing may follow them."""
+        total = 0.0
+        for batch in self.batches.values():
+            if self.is_stalled or not batch.task_class.may_pipeline:
+                return float("inf")
+            total += batch.count * batch.task_class.each_us
+        return total
+
+
+class WorkerLeases:
+    """The leases of one process.
+
+    Args:
+        outbox: of the session.
+        references: of the process.
+        batches: all pending batches, by their first number.
+        enqueue: sends items of a batch to the node.
+    """
+
+    def __init__(
+        self,
+        outbox: Outbox,
+        references: References,
+        batches: dict[int, TaskBatch],
+        enqueue: Callable[..., None],
+    ) -> None:
+        self._outbox = outbox
+        self._references = references
+        self._batches = batches
+        self._enqueue = enqueue
+        self.held: dict[ProcessId, Lease] = {}
+        self.requested: dict[Shape, None] = {}
+        self.waiting: dict[int, TaskBatch] = {}
+        """The batches that wait for the answer to a request, in order."""
+        self.turn_runs = False
+        """A lease is revoked: the I/O layer must call end_turn() after LEASE_TURN_S."""
+        self.capacity: Mapping[str, int] = {}
+        """The node's resources. While this is empty, only one task at a time uses a lease."""
+        self.backlog_us: float = LEASED_BACKLOG_US
+        """The bound on the queued time of each worker."""
+        self.took_refs: Callable[[TaskBatch], None] = lambda _batch: None
+        """Records the lineage of tasks that take references, which the node does not see."""
+        self._pause = self._backoff = _BACKOFF_MIN
+        """So many admitted submissions pass before the next request."""
+        self._revoked_early: set[ProcessId] = set()
+
+    # -- the policy ------------------------------------------------------------------------------
+
+    def plan(self, task_class: TaskClass, count: int) -> list[int]:
+        """Return the sizes of the batches for submit(), or nothing if the tasks go to the node."""
+        shape = task_class.shape
+        if count == 1 and self._idle(shape) is not None:
+            return [1]
+        parts = self._admit(task_class, count)
+        if not parts:
+            self._pause = max(self._pause, _BACKOFF_MIN)
+            self.bypassed(task_class, count)
+            return []
+        if self._pause:
+            self._pause -= 1
+            if not (self._usable(shape) or shape in self.requested):
+                return []
+        size, longer = divmod(count, parts)
+        return [size + 1] * longer + [size] * (parts - longer)
+
+    def _admit(self, task_class: TaskClass, count: int) -> int:
+        """Return how many workers the tasks are worth, or 0 if they exceed the bound."""
+        if count + len(self._batches) >= BATCH_TASKS:
+            return 0
+        pending = count + sum(b.count for b in self._batches.values() if b.task_class is task_class)
+        if pending == 1:
+            return 1
+        workers = self._workers(task_class)
+        cpus = min(workers, max(1, self.capacity.get(CPU, 0) // RESOURCE_UNITS))
+        if (
+            not task_class.may_pipeline
+            or pending >= BATCH_TASKS
+            or pending * task_class.each_us > cpus * self.backlog_us
+        ):
+            return 0
+        return min(count, workers, 1 + int(count * task_class.each_us / WORTH_A_WORKER_US))
+
+    def _workers(self, task_class: TaskClass) -> int:
+        """Return how many of these tasks the node can run at a time."""
+        needs, capacity = task_class.spec.resources, self.capacity
+        fit = [capacity.get(name, 0) // units for name, units in needs.items() if units]
+        return min(fit, default=BATCH_TASKS if capacity else 0)
+
+    def submit(self, batch: TaskBatch) -> None:
+        """Send an admitted batch to the best lease, let it wait for one, or give it to the node."""
+        task_class = batch.task_class
+        lease = self._idle(task_class.shape)
+        if lease is None:
+            leases = self._usable(task_class.shape)
+            if self._request(task_class, leases):
+                self.waiting[batch.first] = batch
+                return
+            queued = {each: each.queued_us for each in leases if task_class.may_pipeline}
+            lease = min(queued, key=queued.__getitem__, default=None)
+            bound_us = self.backlog_us
+            if lease is not None and lease.is_revoked:
+                bound_us = min(bound_us, LEASED_TASK_US)
+            if lease is None or queued[lease] > bound_us:
+                self._to_node(batch)
+                return
+        self._run_on(lease, batch)
+
+    def bypassed(self, task_class: TaskClass, count: int) -> None:
+        """Tasks go to the node. If they are worth several workers, return all leases.
+
+        The node would not revoke them if it had given all of the tasks to one other worker.
+        """
+        if count >= BATCH_TASKS or (count > 1 and count * task_class.each_us > LEASED_TASK_US / 4):
+            self._release_all()
+
+    def _idle(self, shape: Shape) -> Lease | None:
+        for lease in self.held.values():
+            if not lease.batches and lease.shape == shape and not lease.is_draining:
+                return lease
+        return None
+
+    def _usable(self, shape: Shape) -> list[Lease]:
+        return [each for each in self.held.values() if each.shape == shape and not each.is_draining]
+
+    def _request(self, task_class: TaskClass, leases: list[Lease]) -> bool:
+        """Request another lease if that is worthwhile; return whether a request is pending."""
+        if task_class.shape not in self.requested:
+            is_enough = leases and (self.turn_runs or len(leases) >= self._workers(task_class))
+            if self._pause or is_enough:
+                return False
+            requested = partial(self.requested.setdefault, task_class.shape)
+            self._outbox.call(messages.LEASE, task_class.number, then=(requested,))
+        return True
+
+    def _to_node(self, batch: TaskBatch) -> None:
+        self._enqueue(batch, 0, batch.count, then=(partial(self.waiting.pop, batch.first, None),))
+
+    def _run_on(self, lease: Lease, batch: TaskBatch) -> None:
+        task_class, references = batch.task_class, self._references
+        lease.batches[batch.first] = batch
+        lease.was_used = True
+        batch.target = lease.worker
+        steps: list[Callable[[], object]] = [partial(setattr, batch, "sent", True)]
+        if self.waiting:
+            steps.append(partial(self.waiting.pop, batch.first, None))
+        spec = None
+        if task_class.number not in lease.known_classes:
+            spec = task_class.spec
+            steps.append(partial(lease.known_classes.add, task_class.number))
+        held: list[list[bytes]] = []
+        if batch.keep:
+            self.took_refs(batch)
+            refs: list[Any] = batch.keep
+            keys = {ref.key for kept in refs for ref in kept}
+            held, told = references.transfer(lease.worker, keys - lease.transferred)
+            lease.transferred = keys
+            steps += told
+        fields = (references.process, task_class.number, spec, batch.first, batch.count)
+        self._outbox.message(
+            lease.worker,
+            messages.RUN,
+            *(*fields, 0, batch.count, batch.mode, (), held),
+            payloads=(batch.payload,),
+            then=steps,
+        )
+
+    # -- events ----------------------------------------------------------------------------------
+
+    def finished(self, batch: TaskBatch) -> None:
+        """A batch has all its outcomes, or has left its worker."""
+        self.waiting.pop(batch.first, None)
+        lease = self.held.get(batch.target or b"")
+        if lease is not None:
+            if lease.is_stalled and next(iter(lease.batches), None) == batch.first:
+                lease.is_stalled = False
+            lease.batches.pop(batch.first, None)
+            if lease.is_draining and not lease.batches:
+                self._release(lease)
+            if self.waiting:
+                self._submit_waiting()
+
+    def stalled(self, worker: ProcessId) -> None:
+        """A worker has requeued tasks behind a long one. The node needs the idle workers now."""
+        for lease in list(self.held.values()):
+            if lease.worker == worker:
+                lease.is_stalled = True
+            elif not lease.batches:
+                self._release(lease)
+
+    def granted(self, shape: Shape, worker: ProcessId | None, *, is_revoked: bool) -> None:
+        """LEASED: the node has granted a worker, or refused with None."""
+        self.requested.pop(shape, None)
+        if worker is None:
+            self._pause = self._backoff
+            self._backoff = min(2 * self._backoff, _BACKOFF_MAX)
+            if self._pause == _FORK_AFTER_BACKOFF:
+                self._release_all()
+        else:
+            lease = self.held.setdefault(worker, Lease(worker, shape))
+            self._backoff = _BACKOFF_MIN
+            if is_revoked or worker in self._revoked_early:
+                lease.is_revoked = self.turn_runs = True
+                self._revoked_early.discard(worker)
+        self._submit_waiting()
+        unused = self.held.get(worker or b"")
+        if unused is not None and not unused.batches and (unused.is_revoked or self._pause):
+            self._release(unused)
+
+    def _submit_waiting(self) -> None:
+        for batch in list(self.waiting.values()):
+            self.submit(batch)
+
+    def revoked(self, worker: ProcessId, *, busy: bool) -> None:
+        """RECALL: return a lease at once, or after a turn if this process is `busy` submitting."""
+        lease = self.held.get(worker)
+        if lease is None:
+            # RECALL uses another channel than LEASED and may overtake it, and is sent only once. If
+            # it has crossed our UNLEASE instead, one later lease is cut short, which is harmless.
+            self._revoked_early.add(worker)
+        elif not lease.batches and (self._batches or not busy):
+            self._release(lease)  # Our own queued tasks may be waiting for this very worker.
+        else:
+            lease.is_revoked = self.turn_runs = True
+
+    def end_turn(self) -> None:
+        """Return the revoked leases after their tasks have finished."""
+        self.turn_runs = False
+        for lease in list(self.held.values()):
+            if lease.is_revoked:
+                self._release(lease)
+
+    def sweep(self) -> None:
+        """Return the leases that have been idle since the last sweep."""
+        for lease in list(self.held.values()):
+            if not lease.batches:
+                if not lease.was_used:
+                    self._release(lease)
+                    self._pause = max(self._pause, _BACKOFF_MIN)
+                lease.was_used = False
+
+    def _release_all(self) -> None:
+        self._pause = max(self._pause, _BACKOFF_MIN)
+        for batch in list(self.waiting.values()):
+            self._to_node(batch)
+        for lease in list(self.held.values()):
+            self._release(lease)
+
+    def _release(self, lease: Lease) -> None:
+        lease.is_draining = True
+        if not lease.batches:
+            released = partial(self.held.pop, lease.worker)
+            self._outbox.call(messages.UNLEASE, lease.worker, then=(released,))
+
+    def withdraw(self, batch: TaskBatch) -> None:
+        """Give a waiting batch to the node, which can cancel its tasks one by one."""
+        if batch.first in self.waiting:
+            self._to_node(batch)
+
+    def mend(self) -> None:
+        """Complete what an asynchronous exception has left half done."""
+        for lease in list(self.held.values()):
+            sent = [b for b in self._batches.values() if b.target == lease.worker and b.sent]
+            lease.batches = {batch.first: batch for batch in sent}
+            if not sent:
+                lease.is_stalled = False
+                if lease.is_draining:
+                    self._release(lease)
+        self._submit_waiting()
+
+    def check(self) -> None:
+        """Raise AssertionError if an invariant is broken."""
+        for worker, lease in self.held.items():
+            assert lease.worker == worker
+            assert lease.batches or not lease.is_draining, "a drained lease was not returned"
+            for first, batch in lease.batches.items():
+                assert self._batches.get(first) is batch, "a finished batch is still in flight"
+                assert batch.target == worker, "a lease has the batch of another worker"
+        for first, batch in self.waiting.items():
+            shape = batch.task_class.shape
+            assert self._batches.get(first) is batch, "a finished batch still waits"
+            assert shape in self.requested, "a batch waits without a request"
+            assert self._idle(shape) is None, "a batch waits beside an idle lease"
