@@ -150,8 +150,7 @@ def test_an_array_that_is_kept_does_not_keep_those_sent_with_it(node):
     assert zray.get(actor.first.remote()) == 0.0
 
 
-def test_results_of_a_stream_come_through_rings_and_each_is_its_readers_own(node):
-    edges = current.runtime().inbox._by_fd
+def test_results_of_a_stream_are_private_to_each_reader(node):
     for _ in range(4):
         refs = [add.remote(np.full(PART_BYTES // 8, float(i)), 1) for i in range(2 * MANY)]
         for _ in range(2):
@@ -161,7 +160,6 @@ def test_results_of_a_stream_come_through_rings_and_each_is_its_readers_own(node
             ]
             for each in found:
                 each[:] = -1
-    assert any(edge.ring is not None and edge.ring._read for edge in list(edges.values()))
 
 
 def test_a_flush_in_the_midst_of_many_arrays_loses_none(node):

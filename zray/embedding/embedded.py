@@ -97,7 +97,6 @@ class Embedded:
             self._epoll.register(descriptor, READABLE)
         runtime.lifeline.socket.setblocking(False)
         runtime.loop = self.callbacks
-        runtime.inbox.rings_max = 0  # All that lies in one would be read in a single turn.
         runtime.inbox_loop = InboxLoop(
             self._sends_soon, runtime.wake.set, self._refuse_endless, self._let_go
         )

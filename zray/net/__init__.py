@@ -2,9 +2,8 @@
 
 What    mailbox.py (ZeroMQ: the node's one ROUTER, and a DEALER for each process), edges.py (the
         direct ways between processes), edge.py (one of them), outflow.py (what waits to be written
-        to one), rings.py (shared memory beside one, for long frames),
-        zmtp.py (ZeroMQ's wire format), endpoints.py (where processes listen), channel.py
-        (unix streams to the node: lifeline and calls), calls.py (a client's end of the latter),
+        to one), zmtp.py (ZeroMQ's wire format), endpoints.py (where processes listen),
+        channel.py (unix streams to the node: lifeline and calls), calls.py (a client's end of one),
         tokens.py (whom a process of a node believes), poller.py (epoll, or what is missing),
         wake.py (an eventfd that ends a poll), timer.py (a time that does), descriptors.py (how many
         are left), shortages.py (what the kernel refuses for now).

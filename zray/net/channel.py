@@ -57,7 +57,7 @@ class Channel:
     @property
     def peer_pid(self) -> int:
         """The process that has connected, by the kernel's word; 0 where it says nothing."""
-        credentials = credentials_of(self.socket)
+        credentials = _credentials_of(self.socket)
         return 0 if credentials is None else credentials[0]
 
     def send(self, message: bytes, descriptors: tuple[int, ...] = ()) -> None:
@@ -315,13 +315,13 @@ class Listener:
 
 def same_user(sock: socket.SocketType) -> bool:
     """Return whether the peer of a unix stream is this user or root, by the kernel's word."""
-    credentials = credentials_of(sock)
+    credentials = _credentials_of(sock)
     if credentials is None:
         return True  # The directory's mode 0700 is what keeps others out.
     return credentials[1] in (os.getuid(), 0)
 
 
-def credentials_of(sock: socket.SocketType) -> tuple[int, int, int] | None:
+def _credentials_of(sock: socket.SocketType) -> tuple[int, int, int] | None:
     """Return (pid, uid, gid) of the peer of a unix stream, None where the kernel has no word."""
     if not hasattr(socket, "SO_PEERCRED"):
         return None

@@ -17,8 +17,6 @@ from zray.errors import RemoteProtocolError
 from zray.protocol.limits import EDGE_MESSAGE_BYTES_MAX
 from zray.signals.steps import at_once, called, run_all
 
-from . import rings
-from .channel import credentials_of
 from .outflow import READ_BYTES, READ_LONG_BYTES, Outflow
 from .shortages import is_for_now
 from .zmtp import COMMAND, LENGTH, LONG, MORE, Message
@@ -75,10 +73,8 @@ class Edge:
         "peer",
         "read_bytes",
         "receive",
-        "ring",
         "send",
         "socket",
-        "takes_ring",
         "trusted",
     )
 
@@ -99,10 +95,6 @@ class Edge:
         """The node speaks here for itself, through a ZeroMQ socket."""
         self.inbound = Inbound([], [])
         self.outflow = Outflow(sock)
-        self.ring: rings.RingReader | None = None
-        """Through which the peer sends long frames."""
-        self.takes_ring: Callable[[], bool] = bool
-        """Whether one that it offers is accepted."""
 
     def read(self, arrived: deque[Message]) -> bool | None:
         """Read what there is; False at the stream's end.
@@ -222,9 +214,7 @@ class Edge:
                     if frames is inbound.frames:
                         frames = [*frames]  # Those stay as they are until we are through.
                     frames.append(body)
-                elif flags & COMMAND:
-                    frames = self._obey(body, frames)
-                else:
+                elif not flags & COMMAND:
                     message = deliver(self, frames, body)
                     if message is not None:
                         found.append(message)
@@ -235,25 +225,9 @@ class Edge:
         else:
             self._go_on(arrived, found, Inbound([data[at:]] if at < end else [], frames))
 
-    def _obey(self, command: bytes, frames: list[bytes]) -> list[bytes]:
-        """Return the frames of the message that has begun, with those that a command stands for."""
-        if command.startswith(rings.FRAMES):
-            if self.ring is None:
-                raise RemoteProtocolError("frames in a ring that was not accepted")
-            frames = [*frames, *self.ring.frames(command)]
-            if len(frames) > _FRAMES_MAX:
-                raise RemoteProtocolError(f"a message of more than {_FRAMES_MAX} frames")
-        elif command.startswith(rings.OFFER) and self.ring is None and self.takes_ring():
-            credentials = credentials_of(self.socket)
-            self.ring = None if credentials is None else rings.offered(credentials[0], command)
-        return frames
-
     def close(self) -> None:
-        """Close its socket, and let go of its rings."""
+        """Close the socket."""
         self.socket.close()
-        if self.outflow.ring is not None:
-            self.outflow.ring.close()
-        self.ring = self.outflow.ring = None
 
     def _take_large(self, inbound: Inbound, arrived: deque[Message], deliver: Deliver) -> None:
         assert inbound.large is not None

@@ -36,9 +36,8 @@ from . import tokens
 from .channel import Listener, same_user
 from .edge import Edge, ToRouter
 from .endpoints import path_of
-from .outflow import READ_BYTES, pieces_of
+from .outflow import READ_BYTES
 from .poller import READABLE, WRITABLE, new_poller
-from .rings import RING_BYTES, RingWriter
 from .shortages import is_for_now, is_shortage
 from .zmtp import LAST_SHORT, MORE, Message, frame, message_frames, properties_of, ready
 
@@ -48,10 +47,6 @@ _SEND_BYTES = 512 * 1024
 What it does not take waits until somebody looks, and threads that run user code look rarely."""
 _EDGE_ROUNDS = 2 + 2 * _SEND_BYTES // READ_BYTES
 """In which all is read that an edge may hold: the first accepts it, the second greets."""
-_LONG_BYTES_MIN = 64 * 1024
-"""A message with less is joined, and given to the kernel at once."""
-_RINGS_WRITTEN_MAX, _RINGS_READ_MAX = 2, 64
-"""Of one process: each takes its memory, and a descriptor, as long as its edge is there."""
 _IN, _OUT = READABLE, WRITABLE
 _FORWARDED = frames.pack(messages.FORWARDED, payloads=1)
 _FORWARDED_FIRST = frame(MORE, _FORWARDED)
@@ -78,8 +73,6 @@ class Edges:
         """Pieces of messages that processes of other nodes have sent."""
         self.forward: Callable[[bytes, list[bytes], Callable[[int], object]], bool] = _no_way
         """Set by the client: hand a message for a process of another node to ours."""
-        self.rings_max = _RINGS_READ_MAX
-        """So many peers may send through a ring."""
         self._secret = b""
         self._node = b""
         self._node_routing_id = b""
@@ -240,8 +233,6 @@ class Edges:
                 arrived = self._from_node if edge.is_mailbox else self.arrived
                 edge.take_apart(arrived, self._message)
                 self._reassembly.settle()
-                if edge.ring is not None:
-                    edge.ring.settle()
         except (RemoteProtocolError, struct.error, IndexError):
             self.malformed += 1
             goes_on = False
@@ -305,14 +296,10 @@ class Edges:
                 # Whoever was first stays the way to this peer: one way keeps the order.
                 self._by_peer.setdefault(identity, edge)
                 self._send_late(identity)
-            edge.takes_ring = self._takes_ring
         edge.believe(body)
         edge.is_direct = identity != self._node
         edge.brings = not edge.is_direct
         return True
-
-    def _takes_ring(self) -> bool:
-        return sum(edge.ring is not None for edge in list(self._by_fd.values())) < self.rings_max
 
     def _accept(self) -> None:
         accepted = self._server.accepted
@@ -474,9 +461,6 @@ class Edges:
         if edge is None:
             return self._send_without_way(peer, header, payloads, then)
         if payloads:
-            if len(payloads) > 1 and edge.is_direct and sum(map(len, payloads)) >= _LONG_BYTES_MIN:
-                self._send_long(edge, header, payloads, then)
-                return True
             data = message_frames(header, payloads)
         elif len(header) < 256:
             data = LAST_SHORT[len(header)] + header  # frame() spelled out, for most there are.
@@ -503,35 +487,6 @@ class Edges:
             lock.release()
         return True
 
-    def _send_long(
-        self, edge: Edge, header: bytes, payloads: Sequence[bytes], then: Callable[[int], object]
-    ) -> None:
-        """Send a message with many long payloads, through a ring where there is one."""
-        outflow, pieces = edge.outflow, pieces_of(header, payloads)
-        nbytes = sum(len(data) for data, _taken in pieces)
-        with self._lock:
-            outflow.long_bytes += nbytes
-            if outflow.ring is None and outflow.long_bytes >= RING_BYTES:
-                outflow.long_bytes = 0
-                pieces[:0] = [(offer, []) for offer in self._make_ring(edge)]
-            queued = (partial(outflow.pieces.extend, pieces), partial(then, 0))
-            if self._sending or edge.descriptor in self.kept:
-                self._queue_behind(edge, nbytes, queued)
-            else:
-                at_once(partial(self._sending.append, (edge, b"", [])), *queued)
-                self._go_on_sending()
-
-    def _make_ring(self, edge: Edge) -> list[bytes]:
-        """So much has gone to a peer that a ring is worth its first touch; returns its offer."""
-        edges = list(self._by_fd.values())
-        if sum(each.outflow.ring is not None for each in edges) >= _RINGS_WRITTEN_MAX:
-            return []
-        try:
-            edge.outflow.ring = RingWriter()
-        except OSError:
-            return []  # The kernel goes on carrying them; there may be room another time.
-        return [edge.outflow.ring.offer]
-
     def _send_without_way(
         self, peer: bytes, header: bytes, payloads: Sequence[bytes], then: Callable[[int], object]
     ) -> bool:
@@ -549,14 +504,10 @@ class Edges:
 
     def _send_behind(self, edge: Edge, data: bytes, then: Callable[[int], object]) -> None:
         """Send while something has not left: it may be what a finalizer has interrupted."""
-        queued = (partial(edge.outflow.pieces.append, (data, [])), partial(then, 0))
-        self._queue_behind(edge, len(data), queued)
-
-    def _queue_behind(self, edge: Edge, nbytes: int, steps: Sequence[Callable[[], object]]) -> None:
         if edge.descriptor not in self.kept:
             self._keep(edge)  # First: nobody pushes an edge that is not kept.
-        at_once(*steps)
-        self.kept[edge.descriptor] = self.kept.get(edge.descriptor, 0) + nbytes
+        at_once(partial(edge.outflow.pieces.append, (data, [])), partial(then, 0))
+        self.kept[edge.descriptor] = self.kept.get(edge.descriptor, 0) + len(data)
 
     def _go_on_sending(self) -> None:
         """What was being sent goes on as the first that its edge has to send."""

@@ -89,7 +89,7 @@ def test_the_kernel_s_word_decides(monkeypatch: pytest.MonkeyPatch) -> None:
     with one, other:
         assert channel.same_user(one)
         for uid, taken in ((os.getuid(), True), (0, True), (os.getuid() + 1, False)):
-            monkeypatch.setattr(channel, "credentials_of", lambda _sock, uid=uid: (1, uid, 1))
+            monkeypatch.setattr(channel, "_credentials_of", lambda _sock, uid=uid: (1, uid, 1))
             assert channel.same_user(one) is taken
 
 
