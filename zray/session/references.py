@@ -67,6 +67,9 @@ class References:
         self.contained: dict[Key, list[object]] = {}
         """References that a value put by this process holds."""
         self.views: dict[Key, int] = {}
+        """Open views of each object. The counts change only under the session's lock."""
+        self._closed_views: deque[Key] = deque()
+        """Views that any thread has closed, and that collect() has yet to subtract."""
         self.dropped: set[Key] = set()
         self.publish: set[int] = set()
         """Shared while pending: their outcome goes to the directory when it arrives."""
@@ -190,6 +193,8 @@ class References:
         unheard = self.unheard
         if self.released or self.voided:
             self._release()  # What one that was cut off has left.
+        if self._closed_views:
+            self._subtract_closed_views()
         apart = 0
         while garbage:
             if apart:
@@ -304,19 +309,24 @@ class References:
     # -- views ----------------------------------------------------------------------------
 
     def view_opened(self, key: Key) -> Callable[[], None]:
-        """Count an array over the segment; returns what to call when it is gone."""
+        """Count a view of an object, and return the function that closes it.
+
+        That function is atomic and idempotent, and it takes no lock: any thread, the garbage
+        collector and an exception handler may call it.
+        """
         self.add(key)
         self.views[key] = self.views.get(key, 0) + 1
+        once = [key]
+        closed, dropped = self._closed_views.extend, self.garbage.extend
+        return lambda: run_all(map(called, (closed, dropped, list.clear), (once, once, once)))
 
-        def gone() -> None:
-            count = self.views.get(key, 1)
-            if count <= 1:
-                self.views.pop(key, None)
-            else:
-                self.views[key] = count - 1
-            self.garbage.append(key)
-
-        return gone
+    def _subtract_closed_views(self) -> None:
+        closed, views = self._closed_views, self.views
+        while closed:
+            count = views.get(closed[0], 0)
+            first = map(called, (closed.popleft,))
+            step = views.__setitem__ if count > 1 else views.pop
+            run_all(map(called, (step,), first, (count - 1,)))
 
     def unpin(self, identities: list[ObjectId]) -> list[ObjectId]:
         """Forget where these lie unless an array views them; returns the forgotten."""
@@ -408,19 +418,6 @@ class References:
         if number in self.dropped:
             at_once(partial(self.garbage.append, number), partial(self.dropped.discard, number))
 
-    def arrived_here(self, number: int, found: bytes) -> None:
-        """The same of a result that lies in an extent of this process: the node has none of it."""
-        if number in self.doubtful:
-            self.void(number)
-            self.doubtful.discard(number)
-        self.results[number] = found
-        self.heard((number,))
-        if number in self.publish:  # Somebody waits for it at the node.
-            self.register_private(number, [])
-            self.publish.discard(number)
-        if number in self.dropped:
-            at_once(partial(self.garbage.append, number), partial(self.dropped.discard, number))
-
     def heard(self, keys: Iterable[Key]) -> None:
         """Outcomes of these are here: whoever waits looks at them alone, not at all it awaits."""
         if any(self.waiting):
@@ -488,7 +485,7 @@ class References:
         return {
             "results": len(self.results),
             "shared": len(self.units),
-            "views": sum(self.views.values()),
+            "views": sum(self.views.values()) - len(self._closed_views),
             "awaited": len(self.located),
             "dropped_early": len(self.dropped),
         }

@@ -115,6 +115,39 @@ def test_an_array_over_an_object_keeps_it(client: Client) -> None:
     assert client.freed == [1]
 
 
+def test_a_view_that_another_thread_opens_while_one_closes_is_counted(client: Client) -> None:
+    references = client.references
+    client.results[1] = STORED
+    gone, others = references.view_opened(1), []
+
+    def switch_threads(_frame, _event, _argument):
+        others.append(references.view_opened(1))
+        return switch_threads
+
+    tracer = sys.gettrace()
+    sys.settrace(switch_threads)
+    gone()
+    sys.settrace(tracer)
+    for other in others[1:]:
+        other()
+    references.collect()
+    assert references.unpin([references.id_of(1)]) == []
+    others[0]()
+    references.collect()
+    assert not references.views
+
+
+def test_closing_a_view_twice_does_not_close_another(client: Client) -> None:
+    references = client.references
+    client.results[1] = STORED
+    references.view_opened(1)
+    gone = references.view_opened(1)
+    gone()
+    gone()
+    assert client.drop(1) == []
+    assert (references.views, client.freed) == ({1: 1}, [])
+
+
 def test_a_reference_escapes_once(client: Client) -> None:
     client.results[1] = PLAIN
     client.references.share(1)
