@@ -1,18 +1,18 @@
-"""Which extent of the segment is whose: allocation without waste and without waiting.
+"""The allocator of the node's shared memory segment. It never touches or moves the memory.
 
-What    Pages of 4 KiB. In front, a last-in-first-out list for each exact size: the block freed last
-        is the warmest, and of the last ones that which the same process had before: its pages
-        are in that process's tables. Behind it a coalescing allocator, into which the lists are
-        emptied when it cannot serve. Memory that was never handed out is taken last, because its
-        first touch costs ten times a reuse.
-Never   touches the memory itself, or moves a block.
+Extents are whole pages of the system's page size, because readers discard their copy-on-write pages
+one extent at a time. Each exact size has a LIFO free list, which prefers a block that the same
+process had before: that block is still in the process's page tables. The lists are emptied into a
+coalescing allocator when it cannot serve a request. Untouched memory is used last, because a first
+touch costs ten times as much as a reuse.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-PAGE_BYTES = 4096
+from zray.store.memory_file import PAGE_BYTES
+
 _LOOK_BACK = 64
 """So many of a list are looked at for one that was the same process's: some microseconds, where the
 first touch of another's pages takes a hundred. With 8 workers 16 would miss twice as often."""

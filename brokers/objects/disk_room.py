@@ -7,8 +7,9 @@ Never   touches the file, or says when one is to be used.
 from __future__ import annotations
 
 from zray.protocol.outcome import ON_DISK
+from zray.store.memory_file import PAGE_BYTES
 
-from .allocator import PAGE_BYTES, Extent
+from .allocator import Extent
 
 
 class DiskRoom:

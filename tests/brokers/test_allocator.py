@@ -10,7 +10,8 @@ import random
 
 import pytest
 
-from zray.brokers.objects.allocator import PAGE_BYTES, Allocator, Extent
+from zray.brokers.objects.allocator import Allocator, Extent
+from zray.store.memory_file import PAGE_BYTES
 
 MIB = 1 << 20
 

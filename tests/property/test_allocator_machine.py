@@ -18,7 +18,8 @@ from hypothesis.stateful import (
     rule,
 )
 
-from zray.brokers.objects.allocator import PAGE_BYTES, Allocator, Extent
+from zray.brokers.objects.allocator import Allocator, Extent
+from zray.store.memory_file import PAGE_BYTES
 
 CAPACITY_PAGES = 64
 

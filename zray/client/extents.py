@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
+from mmap import PAGESIZE
 from threading import get_ident
 from typing import TYPE_CHECKING, Protocol
 
@@ -27,7 +28,6 @@ from zray.signals.steps import at_once
 if TYPE_CHECKING:
     from zray.session.session import Session
 
-_PAGE_BYTES = 4096
 _AHEAD_BYTES = 8 << 20
 """Larger ones are not asked for ahead: the node has no spare ones of that size."""
 _LATE_S = 0.0001
@@ -220,4 +220,4 @@ class Extents:
 
 
 def _in_pages(nbytes: int) -> int:
-    return (nbytes + _PAGE_BYTES - 1) // _PAGE_BYTES * _PAGE_BYTES
+    return (nbytes + PAGESIZE - 1) // PAGESIZE * PAGESIZE

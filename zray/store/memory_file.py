@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import mmap
 import os
 import tempfile
 from typing import Any
 
-PAGE_BYTES = 4096
+PAGE_BYTES = mmap.PAGESIZE
 _MFD_NOEXEC_SEAL = 0x08
 """Of memfd_create(2); the os module has no name for it."""
 _REFUSED = (errno.ENOSYS, errno.EINVAL, errno.EPERM, errno.EACCES)
