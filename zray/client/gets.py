@@ -12,7 +12,7 @@ import itertools
 import pickle
 import time
 from bisect import bisect_right
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context
@@ -372,8 +372,8 @@ class Gets(Client):
         """
         session, results, value = self.session, self.results, self.objects.value
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        values: dict[Key, Any] = {}
-        pending = set(keys)
+        values: dict[Key, list[Any]] = {}
+        pending = Counter(keys)  # Each occurrence of a ref gets an independent value.
         watch = Watch()
         try:
             with self.lock:
@@ -391,11 +391,11 @@ class Gets(Client):
                 if found[0] == _ERROR:
                     values.clear()  # The error's frames would keep them.
                     self._raise_first(keys)
-                pending.discard(key)
-                values[key] = value(key, found, writable=writable)
+                for _ in range(pending.pop(key, 0)):
+                    values.setdefault(key, []).append(value(key, found, writable=writable))
         finally:
             watch.closed = True
-        return [values[key] for key in keys]
+        return [values[key].pop() for key in keys]
 
     def await_keys(
         self,
