@@ -60,6 +60,8 @@ def process_gone(node: NodeParts, identity: bytes, reason: str) -> None:
         if not all_ends:
             # An actor that ended itself has its own cause: that must be told before the death.
             perform_all(node)
+    if process is not None and not all_ends:
+        node.store.retain_mapped(identity)
     worker = node.workers.forget(identity)
     starting = node.scheduler.workers.get(identity)
     if worker is not None and starting is not None and starting.state == "STARTING":
@@ -208,8 +210,7 @@ def tell_of_death(
         node.estates.left(identity, heirs)
     else:
         node.objects.process_died(identity)
-    # They are being killed, and may use its memory until then (zray/session/in_place.py).
-    node.store.process_died(identity, borrowers=node.scheduler.leases.of(identity))
+    node.store.process_died(identity)
     node.processes.drop_classes(identity)
     node.catalog.last_tasks.pop(identity, None)
     node.catalog.metrics.process_died(identity)

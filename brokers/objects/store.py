@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
@@ -44,6 +44,8 @@ _ROOM_SHARE = 8
 _PASSED_SHARE = 16
 """Of all that goes to disk at once, old objects of this part follow. To write one and read it back
 costs about three times what its bytes cost that went there at once."""
+_RETAINED_POLL_S = 0.02
+"""The locks of disconnected clients are checked at most this often."""
 _ANSWER_S = 0.05
 """Clients need this to say what is no longer in use."""
 
@@ -56,6 +58,14 @@ class Request:
     nbytes: int
     began: float
     done: Callable[[Extent | None, Exception | None], None]
+
+
+@dataclass(slots=True)
+class _Retained:
+    """The extents that are pinned for a disconnected client which still maps the store."""
+
+    offsets: set[int]
+    is_narrowed: bool = False
 
 
 class Store:
@@ -98,7 +108,9 @@ class Store:
         """The last look has found copies that could make way: there may be more."""
         self.spilling: dict[bytes, int] = {}
         self.pins: dict[int, int] = {}
-        """Extents that are being sent to other nodes, and how often each: they stay."""
+        """Pin counts of extents that transfers or disconnected clients read: these stay."""
+        self._retained: dict[bytes, _Retained] = {}
+        self._poll_retained_at = 0.0
         self._free_later: set[int] = set()
         """Of these, the ones whose object is gone."""
         self.disk_error: OutOfDiskError | None = None
@@ -115,8 +127,6 @@ class Store:
         self._unpin = unpin
         self._wake = wake
         self._asked = Asked()
-        self._borrowed: dict[bytes, set[bytes]] = {}
-        """Dead processes whose memory others still use, with these."""
         self._thread = thread
         self._done: deque[Callable[[], None]] = deque()
         segment.prefault(min(_PREFAULT_BYTES, segment.capacity_bytes // 4), self._prefaulted)
@@ -390,7 +400,7 @@ class Store:
         self._asked.unpinned(process)
 
     def free_extent(self, offset: int) -> None:
-        """An object's extent is free, as soon as nothing is sent from it."""
+        """An object's extent is free, as soon as it is not pinned."""
         if offset in self.pins:
             self._free_later.add(offset)
             return
@@ -398,7 +408,7 @@ class Store:
         self._free(offset)
 
     def pin(self, offset: int) -> None:
-        """An extent is being sent to other nodes: it stays until unpin()."""
+        """Keep an extent in place, and out of reuse, until unpin()."""
         self.pins[offset] = self.pins.get(offset, 0) + 1
 
     def unpin(self, offset: int) -> None:
@@ -410,28 +420,45 @@ class Store:
             self._free_later.discard(offset)
             self.free_extent(offset)
 
-    def process_died(self, process: bytes, *, borrowers: Collection[bytes] = ()) -> None:
-        """Free every extent that a dead process had leased, or waits for.
+    def retain_mapped(self, process: bytes) -> None:
+        """Pin the extents that a disconnected client may still access (zray/store/client_locks.py).
 
-        Args:
-            process: the dead one.
-            borrowers: workers that may write there still, and are about to end: who dies last of
-                them leaves it free.
+        The caller has not yet dropped the client's references and leases.
         """
+        if process in self._retained or not self.segment.client_locks.maps_store(process):
+            return
+        offsets = {offset for offset, lease in self.leased.items() if lease[0] == process}
+        for entry in self.directory.entries.values():
+            if process in entry.pinned or process in entry.holders:
+                offsets.update(offset for offset in (entry.offset, *entry.copies) if offset >= 0)
+        for offset in offsets:
+            self.pin(offset)
+        self._retained[process] = _Retained(offsets)
+        self._poll_retained(process)
+
+    def _poll_retained(self, *processes: bytes) -> None:
+        """Unpin the extents that these disconnected clients can no longer access."""
+        locks = self.segment.client_locks
+        for process in processes:
+            retained = self._retained[process]
+            if not locks.maps_store(process):
+                needed = set[int]()
+            elif not retained.is_narrowed and locks.has_narrowed(process):
+                retained.is_narrowed = True
+                needed = set(filter(locks.is_locked, retained.offsets))
+            else:
+                continue
+            for offset in retained.offsets - needed:
+                self.unpin(offset)
+            retained.offsets = needed
+            if not needed:
+                del self._retained[process]
+
+    def process_died(self, process: bytes) -> None:
+        """Free every extent that a dead process had leased, or waits for."""
         self._asked.process_died(process)
         if any(request.process == process for request in self.waiting):
             self.waiting = deque(request for request in self.waiting if request.process != process)
-        for owner, left in list(self._borrowed.items()):
-            left.discard(process)
-            if not left:
-                del self._borrowed[owner]
-                self._free_leased(owner)
-        if borrowers:
-            self._borrowed[process] = set(borrowers)
-        else:
-            self._free_leased(process)
-
-    def _free_leased(self, process: bytes) -> None:
         for offset in [offset for offset, lease in self.leased.items() if lease[0] == process]:
             self._take_back(offset)
 
@@ -441,7 +468,7 @@ class Store:
         if fresh and offset < ON_DISK:
             self._fill_holes(offset, nbytes)
             self._holes.update(self.segment.holes(offset, nbytes))
-        self._free(offset)
+        self.free_extent(offset)
 
     def _fill_holes(self, offset: int, nbytes: int) -> None:
         """All of this extent was committed, or is looked at again."""
@@ -535,11 +562,16 @@ class Store:
         """Apply what the thread has finished (called by the node after a wake)."""
         while self._done:
             self._done.popleft()()
+        # No timer is needed: a request for memory or for statistics wakes the node.
+        if self._retained and time.monotonic() >= self._poll_retained_at:
+            self._poll_retained_at = time.monotonic() + _RETAINED_POLL_S
+            self._poll_retained(*self._retained)
 
     # -- for people, tests and the end -------------------------------------------------------------
 
     def statistics(self) -> dict[str, Any]:
         """Return sizes for status and metrics."""
+        self._poll_retained(*self._retained)
         return {
             "capacity_bytes": self.segment.capacity_bytes,
             "used_bytes": self.allocator.used_bytes,

@@ -7,6 +7,7 @@ Never   sends anything.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from zray.errors import ObjectStoreFullError
 from zray.protocol.ids import node_id, object_id, process_id
 from zray.protocol.limits import STORE_FULL_WAIT_S
 from zray.protocol.outcome import ON_DISK
+from zray.store.client_locks import lock_as_client
 from zray.store.segment import Segment
 
 OWN, OTHER = node_id(b"ours"), node_id(b"them")
@@ -307,13 +309,63 @@ def test_of_much_that_goes_to_disk_at_once_some_old_objects_follow(memory: Memor
     assert memory.allocate()[0].offset < ON_DISK, "there is room in memory again"
 
 
-def test_memory_of_a_dead_client_is_free_when_the_workers_are_dead_that_it_had_lent_it_to(
+def connect(memory: Memory) -> Segment:
+    """Attach to the store as a client does."""
+    segment = memory.store.segment
+    writable, read_only = map(os.dup, segment.fds())
+    lock_as_client(read_only, READER)
+    return Segment.attach(writable, read_only, segment.capacity_bytes, segment.disk.path)
+
+
+def lease(memory: Memory, nbytes: int = MB) -> int:
+    memory.store.allocate(READER, nbytes, 0.0, lambda _extent, _error: None)
+    offset = list(memory.store.leased)[-1]
+    memory.store.segment.commit(offset, nbytes)
+    return offset
+
+
+def disconnect(memory: Memory) -> None:
+    memory.store.retain_mapped(READER)
+    memory.directory.process_died(READER)
+    memory.store.process_died(READER)
+    memory.perform()
+
+
+def used_bytes(memory: Memory) -> int:
+    return memory.store.statistics()["used_bytes"]
+
+
+def test_a_dropped_client_keeps_its_extents_until_it_closes_and_then_those_it_reads(
     memory: Memory,
 ) -> None:
-    one, other = process_id(OWN, b"one "), process_id(OWN, b"two ")
-    memory.allocate()
-    memory.store.process_died(OWN, borrowers=[one, other])
-    memory.store.process_died(one)
-    assert len(memory.store.leased) == 1
-    memory.store.process_died(other)
-    assert not memory.store.leased
+    client = connect(memory)
+    lease(memory)
+    view = client.readers.view(memory.directory.entries[memory.copy(1)].offset, MB)
+    disconnect(memory)
+    assert used_bytes(memory) == 2 * MB
+    client.close()
+    assert used_bytes(memory) == MB
+    del view
+    assert used_bytes(memory) == 0
+    assert not memory.store.pins
+
+
+def test_a_view_of_an_extent_on_disk_keeps_it_after_the_client_has_closed(memory: Memory) -> None:
+    client = connect(memory)
+    view = client.readers.view(lease(memory, 8 * MB), 8 * MB)
+    client.close()
+    disconnect(memory)
+    assert memory.store.statistics()["spill_bytes"] == 8 * MB
+    del view
+    assert memory.store.statistics()["spill_bytes"] == 0
+
+
+def test_a_write_that_is_under_way_at_close_does_not_reach_the_store(memory: Memory) -> None:
+    client = connect(memory)
+    offset = lease(memory)
+    target = client.writable(offset, MB)
+    client.close()
+    disconnect(memory)
+    target[:4] = b"late"
+    assert used_bytes(memory) == 0
+    assert memory.store.segment.copied(offset, 4) == bytes(4)

@@ -55,12 +55,20 @@ class SimDisk:
         self.memory.pop(offset, None)
 
 
+class SimClientLocks:
+    """Simulated processes map nothing after their end."""
+
+    def maps_store(self, _process: bytes) -> bool:
+        return False
+
+
 class SimSegment:
     """Extents as entries of the node's memory."""
 
     def __init__(self, node: SimNode, capacity_bytes: int) -> None:
         self.memory = node.memory
         self.capacity_bytes = capacity_bytes
+        self.client_locks = SimClientLocks()
         self.room = SimRoom()
         self.disk = SimDisk(node.memory)
 

@@ -43,6 +43,7 @@ from zray.serialization.exceptions import encode_exception
 from zray.session.references import Key
 from zray.session.session import Session
 from zray.signals.interruptions import REENTRANT, is_within_another_call
+from zray.store.client_locks import lock_as_client
 
 _log = logging.getLogger("zray")
 _WAIT_SLICE_MS = 500
@@ -170,6 +171,7 @@ class Client(Sender):
         self.objects = Objects(
             self, descriptors, self.welcome["capacity"], self.welcome["disk_extents"]
         )
+        patiently(partial(lock_as_client, descriptors[1], self.process), patience_s)
         self.lifeline_rules[messages.UNPIN] = self._unpin
         self.lifeline_rules[messages.RECLAIM_STORE] = self._reclaim_store
         self.lifeline_rules[messages.RECALL] = self._recall
@@ -632,6 +634,7 @@ class Client(Sender):
                 self.background.read_lifeline()  # What tasks printed last.
         self._dismiss_waiters()
         self.turns.close()
+        self.objects.kept_views.clear()  # The node would retain their extents.
         self.objects.close()
         self.lifeline.close()
         self.calls.close()

@@ -2,7 +2,8 @@
 
 What    segment.py: one sealed memory file, mapped writable for producers. readers.py: a view for
         each reader, who may write to it and is alone to see that; overlay.py: how; forked_views.py:
-        what a forked child reads stays. Which bytes belong to whom is decided elsewhere
+        what a forked child reads stays; client_locks.py: what a disconnected client reads stays.
+        Which bytes belong to whom is decided elsewhere
         (brokers/objects/allocator.py). disk_extents.py: extents that have no room in it.
         memory_file.py: the files; memory_room.py: how much memory the machine and its control
         groups have left. lease_table.py: until when actors of which home may run here.

@@ -14,7 +14,7 @@ import os
 import threading
 from typing import Any
 
-from zray.errors import OutOfDiskError
+from zray.errors import NotInitializedError, OutOfDiskError
 from zray.protocol.outcome import ON_DISK
 
 from .memory_file import PAGE_BYTES, commit, libc
@@ -35,6 +35,7 @@ class DiskExtents:
     def __init__(self, path: str) -> None:
         self.path = path
         self._descriptor = -1
+        self._closed = False
         self._lock = threading.Lock()
 
     @property
@@ -42,6 +43,8 @@ class DiskExtents:
         """Of the file. Raises OutOfDiskError where it can't be opened."""
         if self._descriptor < 0:
             with self._lock:
+                if self._closed:  # The node may have given this process's extents to others.
+                    raise NotInitializedError("zray.shutdown() was called during this operation")
                 if self._descriptor < 0:
                     try:
                         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
@@ -109,6 +112,7 @@ class DiskExtents:
     def close(self) -> None:
         """Use it no more; views that are alive keep what they show."""
         with self._lock:
+            self._closed = True
             if self._descriptor >= 0:
                 os.close(self._descriptor)
             self._descriptor = -1

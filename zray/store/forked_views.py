@@ -1,51 +1,66 @@
-"""What a forked child reads from shared memory stays there until the child has ended.
+"""Keeps the views that a forked child inherits alive in the parent until the child has exited.
 
-What    The child has its parent's arrays, and the parent may drop its own a moment later: without
-        this their memory would be another object's then, under the child's eyes. Only the child,
-        and whom it forks in turn, has the writing end of a pipe: the end of the last of them is the
-        end of the file at the parent, whatever they die of.
-Never   copies anything; outlives the parent, whose end frees all that it held.
+The parent may drop its own arrays right after the fork, which would free their extents while the
+child still reads them. The child and its descendants therefore inherit a file lock, and a thread of
+the parent waits for that lock. A mapping holds the lock, so it survives a child that closes all of
+its descriptors. If the parent exits first, the node retains the extents (see client_locks.py).
 """
 
 from __future__ import annotations
 
 import os
 import threading
-from typing import Any
 
-_kept: list[ForkedViews] = []
-"""Where nothing tells of the child's end, for want of a descriptor or a thread: kept for good."""
+from .client_locks import reopen_locked, wait_unlocked
+from .memory_file import memory_file
+from .overlay import keep_open
+
+_kept: list[object] = []
+"""Kept until this process exits: inherited locks, and views whose child cannot be waited for."""
 
 
 class ForkedViews:
-    """The views that were alive at one fork."""
+    """The views that are alive at one fork. The forking thread creates this just before it."""
 
-    def __init__(self, views: list[Any]) -> None:
-        """Hold them, just before the fork."""
-        self._views = views
+    def __init__(self) -> None:
+        self.views: list[object] = []
+        self._file = -1
+        self._lock: object = None
         try:
-            self._ours, self._childs = os.pipe()
+            self._file = memory_file()
+            locked = reopen_locked(self._file, 0)
+            if locked is not None:
+                try:
+                    self._lock = keep_open(locked)
+                finally:
+                    os.close(locked)
         except OSError:
-            self._ours = self._childs = -1
+            self._close()  # The fork must not fail: in_parent() keeps the views for good.
 
-    def keep(self) -> None:
-        """In the parent: let go of them when the child has ended, or never came to be."""
-        if self._ours < 0:
-            _kept.append(self)
-            return
-        os.close(self._childs)
-        try:
-            threading.Thread(target=self._wait, name="zray-forked", daemon=True).start()
-        except RuntimeError:
-            _kept.append(self)
+    def in_parent(self) -> None:
+        """Release the views when the child has exited, or at once if the fork failed."""
+        can_wait, self._lock = self._lock is not None, None
+        if can_wait and self.views:
+            try:
+                threading.Thread(target=self._wait, name="zray-forked", daemon=True).start()
+                return
+            except RuntimeError:
+                pass  # No thread can be started, so the views are kept for good.
+        _kept.extend(self.views)
+        self._close()
+
+    def in_child(self) -> None:
+        """Hold the lock until this process exits or calls exec."""
+        _kept.append(self._lock)
+        self.views.clear()
+        self._close()
 
     def _wait(self) -> None:
-        os.read(self._ours, 1)
-        os.close(self._ours)
-        self._views.clear()
+        wait_unlocked(self._file, 0)
+        self._close()
+        self.views.clear()
 
-    def leave_to_parent(self) -> None:
-        """In the child: its end of the pipe stays open as long as it lives."""
-        if self._ours >= 0:
-            os.close(self._ours)
-        self._views.clear()
+    def _close(self) -> None:
+        if self._file >= 0:
+            os.close(self._file)
+            self._file = -1

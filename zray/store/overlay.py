@@ -1,21 +1,21 @@
-"""Private views of the segment: whoever gets an array may write to it, and nobody else sees it.
+"""Copy-on-write mappings of the store, so that a reader's writes stay private.
 
-What    An Overlay maps the whole segment copy-on-write. Reading costs no copy; the first write to
-        a page makes the kernel copy that page for this process, and give_back() drops such copies
-        once the last array over the extent is gone. In one overlay an extent has one reader at a
-        time, so that two gets of one object do not see each other's writes: the second goes to the
-        next overlay. PageWatch tells whether there is anything to drop, because pages that were
-        only read stay mapped for the next reader.
-Never   changes the segment. Never decides when an extent may be used again.
+An Overlay maps the whole segment with MAP_PRIVATE. Reading copies nothing. The first write to a
+page makes the kernel copy it, and give_back() discards those copies when the extent's last array is
+gone. An extent has one reader at a time in each overlay, so two gets of one object do not see each
+other's writes. PageWatch detects private pages, so that unmodified pages can stay mapped.
+
+mlockall() makes a private copy of every page, and those copies go stale when an extent is reused.
+A canary page in front of each overlay detects this.
 """
 
 from __future__ import annotations
 
 import ctypes
 import errno
+import itertools
 import mmap
 import os
-import sys
 import weakref
 from resource import RUSAGE_SELF, getrusage
 from typing import Any
@@ -25,9 +25,9 @@ from .memory_file import PAGE_BYTES, libc, memory_file
 _MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)
 """Pages are counted when they are written to. Otherwise a store of more than half the memory could
 not be mapped twice."""
+_MAP_FIXED = 0x10
+_READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
 _MADV_DONTNEED = 4
-POPULATE_WRITE = 23
-"""MADV_POPULATE_WRITE, which the mmap module has no name for."""
 _SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _MAP_FAILED = ctypes.c_void_p(-1).value
 _MINOR_FAULTS, _MAJOR_FAULTS = 6, 7
@@ -55,41 +55,38 @@ class PageWatch:
     def __init__(self) -> None:
         self.faults = 0
         """How many there had been when somebody looked last."""
+        self._page_map = -1
+        self.canary_file = memory_file()
+        """One page. A private mapping of it shows what ``canary`` shows until it is copied."""
+        try:
+            os.ftruncate(self.canary_file, PAGE_BYTES)
+            page = _mapped(self.canary_file, PAGE_BYTES, _READ_WRITE, mmap.MAP_SHARED)
+            self.canary = ctypes.c_uint64.from_buffer(page)
+            self.serials = itertools.count(1)
+            self._open_page_map()
+        except OSError:
+            self.close()
+            raise
+
+    def _open_page_map(self) -> None:
         try:
             self._page_map = os.open("/proc/self/pagemap", os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
             if error.errno in _SHORTAGES:
                 raise
-            self._page_map = -1
-        try:
-            is_right = self._page_map >= 0 and self._is_right()
-        except OSError:
-            self.close()
-            raise
-        if not is_right:
-            self.close()
+            return
+        if not self._is_right():
+            self._close_page_map()
 
     def _is_right(self) -> bool:
-        """Write to a page of a file in memory, and see whether it is noticed."""
-        descriptor = memory_file()
-        try:
-            os.ftruncate(descriptor, PAGE_BYTES)
-            address = _map(descriptor, PAGE_BYTES)
-        except OSError as error:
-            if error.errno in _SHORTAGES:
-                raise
-            return False
-        finally:
-            os.close(descriptor)
-        page = (ctypes.c_ubyte * PAGE_BYTES).from_address(address)
-        try:
-            byte = page[0]  # Now it is mapped, and not written to.
-            before, unwritten = self.count_faults(), not self.wrote(address, PAGE_BYTES)
-            page[0] = byte + 1
-            counted = self.count_faults() > before
-            return unwritten and counted and self.wrote(address, PAGE_BYTES)
-        finally:
-            libc().munmap(address, PAGE_BYTES)
+        """Write to a private page, and return whether the write is detected."""
+        page = _mapped(self.canary_file, PAGE_BYTES, _READ_WRITE, mmap.MAP_PRIVATE)
+        address = ctypes.addressof(page)
+        byte = page[0]  # Now it is mapped, and not written to.
+        before, unwritten = self.count_faults(), not self.wrote(address, PAGE_BYTES)
+        page[0] = byte + 1
+        counted = self.count_faults() > before
+        return unwritten and counted and self.wrote(address, PAGE_BYTES)
 
     def count_faults(self) -> int:
         """Return how many page faults this process has had; -1 where nobody can tell."""
@@ -120,7 +117,13 @@ class PageWatch:
         return False
 
     def close(self) -> None:
-        """Look no more."""
+        """Close the descriptors; from now on every view counts as written to."""
+        self._close_page_map()
+        if self.canary_file >= 0:
+            os.close(self.canary_file)
+            self.canary_file = -1
+
+    def _close_page_map(self) -> None:
         if self._page_map >= 0:
             os.close(self._page_map)
             self._page_map = -1
@@ -143,24 +146,33 @@ class Overlay:
 
         Raises:
             OSError: there is no address space, or the system promises no memory that it might not
-                have (vm.overcommit_memory=2), or its private mappings can't be cleaned.
+                have (vm.overcommit_memory=2), or mlockall(MCL_FUTURE) would copy the whole file.
         """
-        if sys.platform != "linux":
-            raise OSError("elsewhere MADV_DONTNEED leaves a page as it was written")
-        address = _map(descriptor, nbytes, at)
-        self.first = first
-        self.address = address - first
+        self.watch = watch
+        # mlockall() copies pages in the order of their addresses. The canary comes first, so it
+        # also detects a call that another thread has not finished.
+        self.memory: Any = _mapped(-1, PAGE_BYTES + nbytes, 0, mmap.MAP_PRIVATE | mmap.MAP_ANON)
+        """The canary page and the file; unmapped when this and the last array over it are gone."""
+        address = ctypes.addressof(self.memory)
+        map_private_over(address, watch.canary_file, PAGE_BYTES)
+        self._canary = ctypes.c_uint64.from_address(address)
+        if self.is_stale():
+            raise OSError(errno.EAGAIN, "this process locks all new mappings into memory")
+        map_private_over(address + PAGE_BYTES, descriptor, nbytes, at)
+        self.first = first - PAGE_BYTES
+        """The offset that the first byte of ``memory`` would have."""
+        self.address = address - self.first
         """Where offset 0 would be."""
-        # Not mmap.mmap: that keeps a descriptor open for each mapping.
-        self.memory: Any = (ctypes.c_ubyte * nbytes).from_address(address)
-        """Its bytes; unmapped when this and the last array over it are gone."""
-        unmap = weakref.finalize(self.memory, libc().munmap, address, nbytes)
-        unmap.atexit = False  # Arrays may be alive until the process ends.
         self.taken: dict[int, int] = {}
         """Offsets of extents that are being read here, each with its reader. setdefault() takes one
         and pop() gives it back, each in one step under the GIL: readers need no lock, which the
         garbage collector could not wait for."""
-        self.watch = watch
+
+    def is_stale(self) -> bool:
+        """Return whether mlockall() has copied the pages, so that they miss later changes."""
+        watch = self.watch
+        watch.canary.value = serial = next(watch.serials)
+        return self._canary.value < serial
 
     def give_back(self, offset: int, nbytes: int, faults: int) -> bool:
         """Drop what was written to an extent whose reader is gone, and let the next one in.
@@ -178,10 +190,6 @@ class Overlay:
         self.taken.pop(offset, None)
         return True
 
-    def detach(self, offset: int, nbytes: int) -> None:
-        """Leave an extent's pages to its reader, whatever becomes of the segment's."""
-        _own_pages(self.address + offset, nbytes)
-
     def put_right(self, offset: int, nbytes: int, faults: int) -> bool:
         """Drop what a reader has written; the arguments and the result are give_back()'s."""
         watch, address = self.watch, self.address + offset
@@ -192,20 +200,31 @@ class Overlay:
         )
 
 
-def _own_pages(address: int, nbytes: int) -> None:
-    """Make private memory a copy of its own, as it is when it is written to."""
-    if libc().madvise(address, nbytes, POPULATE_WRITE) == 0:
-        return
-    for at in range(address, address + nbytes, PAGE_BYTES):  # Linux before 5.14.
-        byte = ctypes.c_ubyte.from_address(at)
-        byte.value = byte.value
+def keep_open(descriptor: int) -> object:
+    """Return an object that keeps an open file description alive without using a descriptor."""
+    return _mapped(descriptor, PAGE_BYTES, 0, mmap.MAP_PRIVATE)
 
 
-def _map(descriptor: int, nbytes: int, at: int = 0) -> int:
-    """Map a file copy-on-write; returns where."""
-    protection, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | _MAP_NORESERVE
-    address = libc().mmap(None, nbytes, protection, flags, descriptor, at)
-    if address == _MAP_FAILED:
+def map_private_over(address: int, descriptor: int, nbytes: int, at: int = 0) -> None:
+    """Atomically replace the memory at an address by a copy-on-write mapping of a file."""
+    _mmap(address, nbytes, _READ_WRITE, mmap.MAP_PRIVATE | _MAP_FIXED, descriptor, at=at)
+
+
+def _mapped(descriptor: int, nbytes: int, protection: int, flags: int) -> Any:
+    """Return a new mapping as a ctypes array, which unmaps it when it is garbage collected."""
+    # mmap.mmap would keep a descriptor open for each mapping.
+    address = _mmap(None, nbytes, protection, flags, descriptor)
+    memory = (ctypes.c_ubyte * nbytes).from_address(address)
+    unmap = weakref.finalize(memory, libc().munmap, address, nbytes)
+    unmap.atexit = False  # Arrays may be alive until the process ends.
+    return memory
+
+
+def _mmap(
+    address: int | None, nbytes: int, protection: int, flags: int, descriptor: int, *, at: int = 0
+) -> int:
+    mapped = libc().mmap(address, nbytes, protection, flags | _MAP_NORESERVE, descriptor, at)
+    if mapped == _MAP_FAILED:
         code = ctypes.get_errno()
         raise OSError(code, f"cannot map {nbytes} bytes: {os.strerror(code)}")
-    return int(address)
+    return int(mapped)

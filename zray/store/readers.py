@@ -1,9 +1,10 @@
-"""Whoever reads the segment: each gets a view of its own, and the last array over it is noticed.
+"""Zero-copy views of the store: each reader gets a private one, and its release is reported.
 
-What    view() finds an overlay in which nobody reads the extent, or maps another one. When the last
-        array over the view is gone, what was written to it is dropped and on_release called. A
-        KeptView stays open for the next reader of the same object, and shows it as it was.
-Never   takes a lock when an array goes: the garbage collector does that in the midst of anything.
+view() finds an overlay (a copy-on-write mapping) in which no other reader uses the extent, or maps
+a new one. When the last array over the view is gone, its writes are discarded and on_release is
+called. That path takes no lock, because the garbage collector may run it at any point. Where a
+mapping is impossible or unsafe, view() returns a copy. Views stay valid after close() and in forked
+children: see client_locks.py and forked_views.py.
 """
 
 from __future__ import annotations
@@ -18,12 +19,14 @@ from functools import partial
 from sys import getrefcount
 from typing import Any, Protocol, cast
 
-from zray.errors import ForkedProcessError, OutOfMemoryError
+from zray.errors import ForkedProcessError, NotInitializedError, OutOfMemoryError
 from zray.protocol.outcome import ON_DISK
 
+from .client_locks import narrow_to, reopen_locked
 from .disk_extents import DiskExtents
 from .forked_views import ForkedViews
-from .overlay import Overlay, PageWatch
+from .memory_file import PAGE_BYTES
+from .overlay import Overlay, PageWatch, keep_open
 
 OVERLAYS_MAX = 1000
 """Views of one object at a time that cost no copy. Each overlay is one mapping of the 65530 that a
@@ -96,8 +99,9 @@ class Readers:
         self._keys = itertools.count()  # next() is one step under the GIL; += 1 is not.
         self._is_ready = False
         self._forked = False
-        self.lent: set[int] = set()
-        """Where extents begin that others write to as soon as the task that reads them is over."""
+        self._closed = False
+        self._client_locks: object = None
+        """Keeps the locks of the segment's descriptor alive, for views of extents on disk."""
         self._forks: list[ForkedViews] = []
         """Between the two sides of a fork."""
 
@@ -125,14 +129,10 @@ class Readers:
         if not nbytes:
             raise ValueError("an extent of no bytes has no last view: it cannot be read")
         key = next(self._keys)
-        for overlay in self._overlays if offset < ON_DISK else ():
-            if overlay.taken.setdefault(offset, key) == key:
-                break
-        else:
-            another = self._another(offset, nbytes, key)
-            if another is None:
-                return self._copied(offset, nbytes, on_release)
-            overlay = another
+        # An extent that starts within a page would share copy-on-write pages with its neighbour.
+        overlay = None if offset % PAGE_BYTES else self._overlay_for(offset, nbytes, key)
+        if overlay is None:
+            return self._copied(offset, nbytes, on_release)
         # No slice of an array of all: numpy would take arrays over it for arrays over that.
         root = self._frombuffer(overlay.memory, "u1", nbytes, offset - overlay.first)
         watch = _Watch(root, self._released)
@@ -140,7 +140,23 @@ class Readers:
         watch.place = (overlay, offset, nbytes, self._pages.faults)
         watch.on_release = on_release
         self._watches[key] = watch
+        # Another thread may have listed the views, to fork or to close, before this one existed.
+        if self._forks:
+            for fork in list(self._forks):
+                fork.views.append(root)
+        if self._closed:
+            raise _closed_error()
         return memoryview(root)
+
+    def _overlay_for(self, offset: int, nbytes: int, key: int) -> Overlay | None:
+        """Reserve an extent for one reader in some overlay; returns None if there is none."""
+        for overlay in self._overlays if offset < ON_DISK else ():
+            if overlay.taken.setdefault(offset, key) == key:
+                if not overlay.is_stale():
+                    return overlay
+                self._overlays.clear()  # Existing views keep their mappings, which are correct.
+                break
+        return self._another(offset, nbytes, key)
 
     def kept(self, view: memoryview) -> KeptView | None:
         """Keep a whole view open until the result is dropped; None: it is a copy."""
@@ -149,13 +165,6 @@ class Readers:
             if type(watch) is _Watch:
                 return KeptView(root, watch)
         return None
-
-    def detach(self, offset: int) -> None:
-        """Give who still reads an extent pages of its own: somebody is about to write there."""
-        for watch in list(self._watches.values()):
-            overlay, begin, nbytes, _faults = watch.place
-            if begin == offset:
-                overlay.detach(offset, nbytes)
 
     def view_again(self, buffer: memoryview) -> memoryview | None:
         """Return the bytes that a part of a view showed at first, as another reader's.
@@ -183,25 +192,39 @@ class Readers:
                     "the object store belongs to the process that forked this one: call zray.init"
                     " in the child before it uses zray"
                 )
+            if self._closed:
+                raise _closed_error()
             if len(self._overlays) >= OVERLAYS_MAX:
                 return None
             try:
-                if not self._is_ready:
-                    # Imported with the first view: most workers never read shared memory.
-                    import numpy as np
-
-                    self._frombuffer = np.frombuffer
-                    self._pages = PageWatch()
-                    self._is_ready = True
+                if not (self._is_ready or self._prepare()):
+                    return None
                 if offset >= ON_DISK:
                     disk, at = self._disk.descriptor, offset - ON_DISK
-                    return Overlay(disk, nbytes, self._pages, first=offset, at=at)
+                    overlay = Overlay(disk, nbytes, self._pages, first=offset, at=at)
+                    overlay.memory.client_locks = self._client_locks
+                    return overlay
                 overlay = Overlay(self._descriptor, self._capacity_bytes, self._pages)
             except OSError:
                 return None
             overlay.taken[offset] = key
             self._overlays.append(overlay)
             return overlay
+
+    def _prepare(self) -> bool:
+        """Set up what overlays need; returns False if they are unsafe on this system."""
+        probe = reopen_locked(self._descriptor, 0)
+        if probe is None:
+            return False  # The node could not tell when a view outlives the connection.
+        os.close(probe)
+        # Imported with the first view: most workers never read shared memory.
+        import numpy as np
+
+        self._frombuffer = np.frombuffer
+        self._client_locks = keep_open(self._descriptor)
+        self._pages = PageWatch()
+        self._is_ready = True
+        return True
 
     def _copied(self, offset: int, nbytes: int, on_release: Callable[[], Any]) -> memoryview:
         """Read an extent into memory of this process's own: nobody needs it for longer."""
@@ -218,8 +241,10 @@ class Readers:
         descriptor, at = self._descriptor, offset
         if offset >= ON_DISK:
             descriptor, at = self._disk.descriptor, offset - ON_DISK
-        while done < nbytes:
+        while done < nbytes and not self._closed:
             done += os.preadv(descriptor, [copy[done:]], at + done)
+        if self._closed:
+            raise _closed_error()  # The node may have reused the extent during the copy.
         on_release()
         return copy
 
@@ -239,9 +264,17 @@ class Readers:
         return len(self._watches)
 
     def close(self) -> None:
-        """Forget the mappings; views that are alive keep theirs, and on_release is not called."""
+        """Hand out no more views. Existing views stay valid, and on_release is not called."""
+        self._closed = True  # Without the lock: a signal handler may call this during view().
+        if not self._forked:
+            narrow_to(self._descriptor, {watch.place[1] for watch in list(self._watches.values())})
+        self._forget()
+
+    def _forget(self) -> None:
+        """Drop all references to the store, so that only live arrays keep it mapped."""
         self._watches.clear()
         self._overlays.clear()
+        self._client_locks = None
         if self._is_ready:
             self._pages.close()
 
@@ -249,22 +282,25 @@ class Readers:
 
     def before_fork(self) -> None:
         """This process is about to fork: the child will read what is being read here."""
-        for offset in self.lent:
-            self.detach(offset)  # Pages of its own are the child's as well.
-        if self._watches:
-            views = [watch() for watch in list(self._watches.values())]
-            self._forks.append(ForkedViews([view for view in views if view is not None]))
+        if not (self._closed or self._forked):
+            fork = ForkedViews()
+            self._forks.append(fork)
+            roots = [watch() for watch in list(self._watches.values())]
+            fork.views.extend(root for root in roots if root is not None)
 
     def after_fork(self) -> None:
         """This process has forked, or tried to."""
         if self._forks:  # Of two threads that fork at once, one may take the other's: no harm.
-            self._forks.pop().keep()
+            self._forks.pop().in_parent()
 
     def after_fork_in_child(self) -> None:
         """In a forked child: arrays stay as they are, and nothing is reported for the parent."""
         self._forked = True
-        self._watches.clear()
+        self._forget()
         while self._forks:
-            self._forks.pop().leave_to_parent()
-        self._overlays.clear()
+            self._forks.pop().in_child()
         self._lock = threading.Lock()
+
+
+def _closed_error() -> NotInitializedError:
+    return NotInitializedError("zray.shutdown() was called while this thread was reading an object")

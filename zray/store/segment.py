@@ -11,6 +11,7 @@ Never   hands out memory: brokers/objects/allocator.py does. Never touches a pag
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import mmap
 import os
@@ -22,12 +23,14 @@ from typing import Any
 from zray.errors import ForkedProcessError, ObjectStoreFullError
 from zray.protocol.outcome import ON_DISK
 
+from .client_locks import ClientLocks
 from .disk_extents import DiskExtents
 from .memory_file import PAGE_BYTES, commit, memory_file, reopen_read_only, seal
 from .memory_room import MemoryRoom
-from .overlay import POPULATE_WRITE
+from .overlay import map_private_over
 from .readers import Readers
 
+_MADV_POPULATE_WRITE = 23
 _TOUCHED_MAX = 10_000
 _PREFAULT_STEP_BYTES = 4 << 20
 """One system call of the prefault thread: 1 ms, so that commits of others get their turn."""
@@ -68,6 +71,7 @@ class Segment:
         self._touched: dict[int, int] = {}
         """Extents written by this process, whose pages are in its tables: offset to bytes."""
         self._readable: mmap.mmap | None = None
+        self.client_locks = ClientLocks(rw_fd)
         self.room = MemoryRoom()
         self.readers = Readers(ro_fd, capacity_bytes, disk)
         self._forked = False
@@ -136,7 +140,7 @@ class Segment:
         self._touched[offset] = nbytes
         start = offset - offset % PAGE_BYTES
         with contextlib.suppress(OSError):  # Not before Linux 5.14: the faults come one by one.
-            self._mapping.madvise(POPULATE_WRITE, start, offset + nbytes - start)
+            self._mapping.madvise(_MADV_POPULATE_WRITE, start, offset + nbytes - start)
 
     def readable(self, offset: int, nbytes: int) -> memoryview:
         """Return the extent's bytes, read-only, for as long as the extent is known to stay."""
@@ -302,20 +306,35 @@ class Segment:
                 return
             self._closed = True
         self.stop_prefault()
+        self._stop_writers()
         self.readers.close()
         # Dropped and not closed: closing a mapping with live views is an error, and the last
         # view unmaps it anyway.
-        self._writable = None
-        self.__dict__.pop("_mapping", None)
         self._readable = None
         os.close(self._rw_fd)
         os.close(self._ro_fd)
         self.disk.close()
 
+    def _stop_writers(self) -> None:
+        """Unmap the writable mapping, or make it private if another thread is still writing.
+
+        The node is about to reuse this process's extents, so a late write must not reach them.
+        """
+        self._writable = None
+        mapping: mmap.mmap | None = self.__dict__.pop("_mapping", None)
+        if mapping is None or self._forked:
+            return
+        try:
+            mapping.close()
+        except BufferError:
+            address = ctypes.addressof(ctypes.c_char.from_buffer(mapping))
+            map_private_over(address, self._rw_fd, self.capacity_bytes)
+
     def _after_fork(self) -> None:
         """In a forked child: read on, but write nothing and report nothing for the parent."""
         self._forked = True
         self.readers.after_fork_in_child()
+        self._readable = None  # This mapping would keep the parent's client locks alive.
         self._lock = threading.Lock()
         self._prefault_thread = None
 

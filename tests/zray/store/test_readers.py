@@ -23,10 +23,10 @@ import numpy as np
 import pytest
 
 from tests.waiting import wait_until
-from zray.errors import ForkedProcessError, OutOfMemoryError
+from zray.errors import ForkedProcessError, NotInitializedError, OutOfMemoryError
 from zray.serialization import blob
 from zray.store import forked_views, overlay, readers
-from zray.store.memory_file import libc
+from zray.store.memory_file import PAGE_BYTES, libc
 from zray.store.segment import Segment
 
 MIB = 1 << 20
@@ -80,7 +80,7 @@ def test_what_was_written_goes_with_the_array(segment: Segment, size: int) -> No
     assert int(array.sum()) == 7 * size
     array[-1] = 1
     other = array_of(segment, 3 * MIB, 10)
-    assert private_bytes(other) == 4096  # It lies in the same mapping.
+    assert private_bytes(other) == PAGE_BYTES  # It lies in the same mapping.
     del array
     assert private_bytes(other) == 0
     assert int(array_of(segment, 0, size)[-1]) == 7
@@ -93,7 +93,7 @@ def test_reading_copies_nothing_and_leaves_the_pages_mapped(segment: Segment) ->
     assert int(array.sum()) == 7 * MIB
     assert private_bytes(array) == 0
     del array
-    present = (ctypes.c_ubyte * (MIB // 4096))()
+    present = (ctypes.c_ubyte * (MIB // PAGE_BYTES))()
     assert libc().mincore(ctypes.c_void_p(address), ctypes.c_size_t(MIB), present) == 0
     assert all(present)
     assert array_of(segment).__array_interface__["data"][0] == address
@@ -360,34 +360,37 @@ def test_a_forked_child_keeps_its_arrays_and_reports_nothing(segment: Segment) -
     wait_until(lambda: released == [1], what="the view to go after the child")
 
 
-@pytest.mark.parametrize("pipes", [True, False], ids=["told of its end", "no descriptor left"])
+@pytest.mark.parametrize("can_wait", [True, False], ids=["told of its end", "no descriptor left"])
 def test_what_a_forked_child_reads_stays_until_it_has_ended(
-    segment: Segment, monkeypatch: pytest.MonkeyPatch, pipes: bool
+    segment: Segment, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, can_wait: bool
 ) -> None:
     def refuse() -> None:
         raise OSError(24, "too many open files")
 
     released: list[int] = []
     ours, childs = os.pipe()
-    if not pipes:
-        monkeypatch.setattr(os, "pipe", refuse)
+    if not can_wait:
+        monkeypatch.setattr(forked_views, "memory_file", refuse)
     array = np.frombuffer(segment.readers.view(0, 5, lambda: released.append(1)), "u1")
     child = os.fork()
     if not child:
         try:
-            os.close(childs)
+            os.closerange(3, ours)  # As a daemon does.
+            os.closerange(ours + 1, 1024)
+            (tmp_path / "closed").touch()
             os.read(ours, 1)
             os._exit(int(array[0]))
         finally:
             os._exit(99)
     os.close(ours)
+    wait_until((tmp_path / "closed").exists)
     del array
     gc.collect()
     assert released == []
     os.close(childs)
     _, status = os.waitpid(child, 0)
     assert os.waitstatus_to_exitcode(status) == 7
-    if pipes:
+    if can_wait:
         wait_until(lambda: released == [1], what="the view to go with the child")
     else:
         assert released == []
@@ -421,35 +424,63 @@ def test_an_extent_of_no_bytes_is_refused(segment: Segment) -> None:
         segment.readers.view(0, 0)
 
 
-@on_linux
-@pytest.mark.parametrize("has_populate", [True, False])
-def test_who_still_reads_an_extent_that_is_written_to_keeps_what_it_was(
-    segment: Segment, monkeypatch: pytest.MonkeyPatch, has_populate: bool
+def test_a_closed_segment_hands_out_no_view(segment: Segment) -> None:
+    segment.close()
+    with pytest.raises(NotInitializedError):
+        segment.readers.view(0, 5)
+
+
+def test_an_extent_that_starts_within_a_page_is_copied(segment: Segment) -> None:
+    first, second = array_of(segment, 0, 100), array_of(segment, 100, 100)
+    first[:] = second[:] = 1
+    del first
+    assert (second == 1).all()
+
+
+def test_without_file_locks_each_view_is_a_copy(
+    segment: Segment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if not has_populate:
-        monkeypatch.setattr(overlay, "POPULATE_WRITE", 1000)
-    array, other = array_of(segment), array_of(segment, MIB)
-    segment.readers.detach(0)
-    segment.writable(0, 2 * MIB)[:] = b"\1" * (2 * MIB)
-    assert (array == 7).all()
-    assert (other == 1).all()
-    array[5] = 3
-    del array
-    assert (array_of(segment) == 1).all(), "the next reader sees what is there"
+    monkeypatch.setattr(readers, "reopen_locked", lambda *_: None)
+    assert int(array_of(segment)[0]) == 7
+    assert not segment.readers._overlays
 
 
 @on_linux
-def test_a_forked_child_keeps_what_was_lent_to_its_parent(segment: Segment) -> None:
-    array = array_of(segment)
-    segment.readers.lent.add(0)
-    ours, childs = os.pipe()
-    child = os.fork()
-    if child == 0:
-        os.read(ours, 1)
-        os._exit(0 if (array == 7).all() else 1)
-    segment.writable(0, MIB)[:] = b"\1" * MIB
-    os.write(childs, b"x")
-    _child, status = os.waitpid(child, 0)
-    assert status == 0
-    os.close(ours)
-    os.close(childs)
+def test_a_view_that_another_thread_opens_during_a_fork_is_kept_for_the_child(
+    segment: Segment,
+) -> None:
+    segment.readers.before_fork()
+    array_of(segment)
+    assert segment.readers.count == 1
+    segment.readers.after_fork()
+    wait_until(lambda: segment.readers.count == 0)
+
+
+@on_linux
+@pytest.mark.parametrize("unlocks", [False, True])
+@pytest.mark.parametrize("view_first", [False, True])
+@pytest.mark.parametrize("flags", [1, 2, 3, 7], ids=["current", "future", "both", "on fault"])
+def test_views_are_right_after_mlockall(flags: int, view_first: bool, unlocks: bool) -> None:
+    program = f"""
+import ctypes, numpy, sys
+from zray.store.segment import Segment
+segment = Segment.create(1 << 20)
+segment.writable(0, 1 << 20)[:] = bytes([7]) * (1 << 20)
+held = segment.readers.view(1 << 19, 100) if {view_first} else [7]
+if ctypes.CDLL(None).mlockall({flags}):
+    sys.exit(77)
+segment.readers.view(1 << 18, 100)
+if {unlocks}:
+    ctypes.CDLL(None).munlockall()
+for value in range(3):
+    segment.writable(0, 1)[0] = value
+    view = segment.readers.view(0, 100)
+    assert view[0] == value
+    view[0] = 9
+    del view
+assert held[0] == 7
+"""
+    done = subprocess.run([sys.executable, "-c", program], timeout=30, check=False)
+    if done.returncode == 77:
+        pytest.skip("this user may not lock so much memory")
+    assert done.returncode == 0
