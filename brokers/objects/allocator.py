@@ -11,8 +11,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from zray.store.memory_file import PAGE_BYTES
-
 _LOOK_BACK = 64
 """So many of a list are looked at for one that was the same process's: some microseconds, where the
 first touch of another's pages takes a hundred. With 8 workers 16 would miss twice as often."""
@@ -36,13 +34,14 @@ class Extent:
 class Allocator:
     """The only allocator of a segment. Offsets and sizes inside are in pages."""
 
-    def __init__(self, capacity_bytes: int) -> None:
+    def __init__(self, capacity_bytes: int, page_bytes: int) -> None:
         """Begin with an empty segment of `capacity_bytes`, whole pages, none of them touched."""
-        if capacity_bytes <= 0 or capacity_bytes % PAGE_BYTES:
-            raise ValueError(f"the capacity must be whole pages of {PAGE_BYTES} bytes")
+        if capacity_bytes <= 0 or capacity_bytes % page_bytes:
+            raise ValueError(f"the capacity must be whole pages of {page_bytes} bytes")
         self.capacity_bytes = capacity_bytes
+        self._page_bytes = page_bytes
         self.used_bytes = 0
-        self._capacity = capacity_bytes // PAGE_BYTES
+        self._capacity = capacity_bytes // page_bytes
         self._used: dict[int, int] = {}
         self._quick: dict[int, list[int]] = {}
         self._had: dict[int, bytes] = {}
@@ -69,7 +68,7 @@ class Allocator:
         """
         if nbytes <= 0:
             raise ValueError(f"cannot allocate {nbytes} bytes")
-        pages = -(-nbytes // PAGE_BYTES)
+        pages = -(-nbytes // self._page_bytes)
         quick = self._quick.get(pages)
         if quick:
             return self._hand_out(self._take_quick(quick, process), pages, process)
@@ -87,17 +86,17 @@ class Allocator:
         Raises:
             ValueError: nothing is handed out at `offset`: a double free, or no offset at all.
         """
-        start, within = divmod(offset, PAGE_BYTES)
+        start, within = divmod(offset, self._page_bytes)
         pages = 0 if within else self._used.pop(start, 0)
         if not pages:
             raise ValueError(f"no extent is handed out at {offset}: it was freed before")
-        self.used_bytes -= pages * PAGE_BYTES
+        self.used_bytes -= pages * self._page_bytes
         self._quick.setdefault(pages, []).append(start)
-        return pages * PAGE_BYTES
+        return pages * self._page_bytes
 
     def prefaulted(self, nbytes: int) -> None:
         """Learn that the first `nbytes` have memory behind them: extents there are not fresh."""
-        self._committed = max(self._committed, min(nbytes // PAGE_BYTES, self._capacity))
+        self._committed = max(self._committed, min(nbytes // self._page_bytes, self._capacity))
 
     def check(self) -> None:
         """Assert that every page below the frontier is used, in a list or free, exactly once."""
@@ -114,7 +113,7 @@ class Allocator:
             end, before = start + pages, kind
         assert end == self._frontier <= self._capacity
         assert len(self._had) == len(pieces) - len(self._blocks.items())
-        assert self.used_bytes == sum(self._used.values()) * PAGE_BYTES
+        assert self.used_bytes == sum(self._used.values()) * self._page_bytes
         assert 0 <= self._committed <= self._capacity
 
     # -- inside ------------------------------------------------------------------------------
@@ -130,12 +129,12 @@ class Allocator:
     def _hand_out(self, start: int, pages: int, process: bytes) -> Extent:
         self._used[start] = pages
         self._had[start] = process
-        nbytes = pages * PAGE_BYTES
+        nbytes = pages * self._page_bytes
         self.used_bytes += nbytes
         fresh = start + pages > self._committed
         if fresh:
             self._committed = start + pages
-        return Extent(start * PAGE_BYTES, nbytes, fresh)
+        return Extent(start * self._page_bytes, nbytes, fresh)
 
     def _take_frontier(self, pages: int, may_grow: bool) -> int | None:
         """Take memory never handed out, together with the free block that ends where it begins."""

@@ -7,7 +7,6 @@ Never   touches the file, or says when one is to be used.
 from __future__ import annotations
 
 from zray.protocol.outcome import ON_DISK
-from zray.store.memory_file import PAGE_BYTES
 
 from .allocator import Extent
 
@@ -15,13 +14,14 @@ from .allocator import Extent
 class DiskRoom:
     """The extents on disk of one node."""
 
-    def __init__(self) -> None:
+    def __init__(self, page_bytes: int) -> None:
+        self._page_bytes = page_bytes
         self._taken: dict[int, int] = {}
         """Offset -> bytes, in the order of the file."""
 
     def allocate(self, nbytes: int) -> Extent:
         """Hand out an extent. Nothing is behind it yet."""
-        size = -(-nbytes // PAGE_BYTES) * PAGE_BYTES
+        size = -(-nbytes // self._page_bytes) * self._page_bytes
         begin = ON_DISK
         for offset, length in self._taken.items():
             if offset - begin >= size:

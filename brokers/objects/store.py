@@ -20,6 +20,7 @@ from typing import Any
 from zray.errors import ObjectLostError, ObjectStoreFullError, OutOfDiskError
 from zray.protocol.limits import STORE_FULL_WAIT_S
 from zray.protocol.outcome import ON_DISK
+from zray.store.memory_file import PAGE_BYTES
 from zray.store.segment import Segment
 
 from .allocator import Allocator, Extent
@@ -94,13 +95,13 @@ class Store:
     ) -> None:
         self.segment = segment
         self.segment.map_all()
-        self.allocator = Allocator(self.segment.capacity_bytes)  # In whole pages by now.
+        self.allocator = Allocator(self.segment.capacity_bytes, PAGE_BYTES)
         self.directory = directory
         self.spill = spill
         self.leased: dict[int, tuple[bytes, int, bool]] = {}
         """Extents in a client's hands: offset -> (process, bytes, fresh)."""
         self.waiting: deque[Request] = deque()
-        self.disk_room = DiskRoom()
+        self.disk_room = DiskRoom(PAGE_BYTES)
         """Extents of what has no room in memory."""
         self._passed_bytes = 0
         """What has gone to disk at once, and no old object has followed yet."""

@@ -22,7 +22,7 @@ def place(extent: Extent | None) -> int:
 
 
 def test_a_process_gets_the_extent_that_it_had_before_if_it_was_freed_lately() -> None:
-    allocator = Allocator(MIB)
+    allocator = Allocator(MIB, PAGE_BYTES)
     mine = place(allocator.allocate(8192, process=b"me"))
     theirs = [place(allocator.allocate(8192, process=b"them")) for _ in range(3)]
     for offset in (mine, *theirs):
@@ -35,7 +35,7 @@ def test_a_process_gets_the_extent_that_it_had_before_if_it_was_freed_lately() -
 
 
 def test_sizes_are_rounded_up_to_pages() -> None:
-    allocator = Allocator(16 * PAGE_BYTES)
+    allocator = Allocator(16 * PAGE_BYTES, PAGE_BYTES)
     assert allocator.allocate(1) == Extent(0, PAGE_BYTES, fresh=True)
     assert allocator.allocate(PAGE_BYTES + 1) == Extent(PAGE_BYTES, 2 * PAGE_BYTES, fresh=True)
     assert (allocator.used_bytes, allocator.free_bytes) == (3 * PAGE_BYTES, 13 * PAGE_BYTES)
@@ -43,7 +43,7 @@ def test_sizes_are_rounded_up_to_pages() -> None:
 
 
 def test_the_extent_freed_last_is_handed_out_first_and_is_not_fresh() -> None:
-    allocator = Allocator(MIB)
+    allocator = Allocator(MIB, PAGE_BYTES)
     first, second = place(allocator.allocate(8192)), place(allocator.allocate(8192))
     allocator.free(second)
     allocator.free(first)
@@ -53,7 +53,7 @@ def test_the_extent_freed_last_is_handed_out_first_and_is_not_fresh() -> None:
 
 
 def test_used_memory_of_another_size_is_preferred_to_fresh_memory() -> None:
-    allocator = Allocator(MIB)
+    allocator = Allocator(MIB, PAGE_BYTES)
     offsets = [place(allocator.allocate(PAGE_BYTES)) for _ in range(8)]
     for offset in offsets:
         allocator.free(offset)
@@ -63,7 +63,7 @@ def test_used_memory_of_another_size_is_preferred_to_fresh_memory() -> None:
 
 
 def test_a_free_piece_at_the_frontier_is_joined_with_fresh_memory() -> None:
-    allocator = Allocator(10 * PAGE_BYTES)
+    allocator = Allocator(10 * PAGE_BYTES, PAGE_BYTES)
     allocator.free(place(allocator.allocate(6 * PAGE_BYTES)))
     assert allocator.allocate(10 * PAGE_BYTES) == Extent(0, 10 * PAGE_BYTES, fresh=True)
     assert allocator.allocate(1) is None
@@ -71,7 +71,7 @@ def test_a_free_piece_at_the_frontier_is_joined_with_fresh_memory() -> None:
 
 
 def test_after_everything_is_freed_the_whole_is_one_piece() -> None:
-    allocator = Allocator(100 * PAGE_BYTES)
+    allocator = Allocator(100 * PAGE_BYTES, PAGE_BYTES)
     offsets = [place(allocator.allocate(PAGE_BYTES * (1 + n % 3))) for n in range(50)]
     random.Random(1).shuffle(offsets)
     for offset in offsets:
@@ -80,7 +80,7 @@ def test_after_everything_is_freed_the_whole_is_one_piece() -> None:
 
 
 def test_free_pieces_serve_what_fits_one_of_them() -> None:
-    allocator = Allocator(10 * PAGE_BYTES)
+    allocator = Allocator(10 * PAGE_BYTES, PAGE_BYTES)
     offsets = [place(allocator.allocate(PAGE_BYTES)) for _ in range(10)]
     assert allocator.allocate(1) is None
     for index in (1, 2, 3, 5, 6):
@@ -91,7 +91,7 @@ def test_free_pieces_serve_what_fits_one_of_them() -> None:
 
 @pytest.mark.parametrize("offset", [0, 1, PAGE_BYTES, 2 * PAGE_BYTES, -PAGE_BYTES])
 def test_what_is_not_handed_out_cannot_be_freed(offset: int) -> None:
-    allocator = Allocator(MIB)
+    allocator = Allocator(MIB, PAGE_BYTES)
     taken = place(allocator.allocate(3 * PAGE_BYTES))
     allocator.free(taken)
     with pytest.raises(ValueError, match="freed before"):
@@ -100,7 +100,7 @@ def test_what_is_not_handed_out_cannot_be_freed(offset: int) -> None:
 
 
 def test_prefaulted_memory_is_not_fresh() -> None:
-    allocator = Allocator(MIB)
+    allocator = Allocator(MIB, PAGE_BYTES)
     allocator.prefaulted(4 * PAGE_BYTES)
     assert allocator.allocate(3 * PAGE_BYTES) == Extent(0, 3 * PAGE_BYTES, fresh=False)
     assert allocator.allocate(2 * PAGE_BYTES) == Extent(3 * PAGE_BYTES, 2 * PAGE_BYTES, fresh=True)
@@ -111,16 +111,16 @@ def test_prefaulted_memory_is_not_fresh() -> None:
 @pytest.mark.parametrize("capacity_bytes", [0, -PAGE_BYTES, 5000])
 def test_a_capacity_must_be_whole_pages(capacity_bytes: int) -> None:
     with pytest.raises(ValueError, match="whole pages"):
-        Allocator(capacity_bytes)
+        Allocator(capacity_bytes, PAGE_BYTES)
 
 
 def test_nothing_is_no_size() -> None:
     with pytest.raises(ValueError, match="0 bytes"):
-        Allocator(MIB).allocate(0)
+        Allocator(MIB, PAGE_BYTES).allocate(0)
 
 
 def test_random_lifetimes_fill_over_seventy_percent_before_one_fails() -> None:
-    allocator = Allocator(1 << 30)
+    allocator = Allocator(1 << 30, PAGE_BYTES)
     draw = random.Random(2)
     live: list[Extent] = []
     target = 0.5
@@ -141,7 +141,7 @@ def test_random_lifetimes_fill_over_seventy_percent_before_one_fails() -> None:
 
 
 def test_what_may_not_grow_takes_memory_that_was_used_before() -> None:
-    allocator = Allocator(8 * PAGE_BYTES)
+    allocator = Allocator(8 * PAGE_BYTES, PAGE_BYTES)
     assert allocator.allocate(PAGE_BYTES, may_grow=False) is None
     first = allocator.allocate(3 * PAGE_BYTES)
     assert first is not None

@@ -90,14 +90,15 @@ def test_a_ref_that_is_listed_twice_gives_two_arrays_in_a_full_store(no_leaks):
         assert two[0] == 0
 
 
-def test_extents_are_whole_pages_of_the_system():
-    program = """
-import mmap
+def test_extents_are_whole_pages_of_the_system(tmp_path):
+    program = f"""
+import mmap, pathlib
 mmap.PAGESIZE = 65536
-from zray.brokers.objects.allocator import Allocator
-from zray.brokers.objects.disk_room import DiskRoom
+from tests.brokers.test_store import Memory
 from zray.client.extents import _in_pages
-sizes = Allocator(1 << 20).allocate(1).nbytes, DiskRoom().allocate(1).nbytes, _in_pages(1)
+store = Memory(pathlib.Path({str(tmp_path)!r})).store
+sizes = store.allocator.allocate(1).nbytes, store.disk_room.allocate(1).nbytes, _in_pages(1)
+store.close()
 assert sizes == (65536,) * 3, sizes
 """
     subprocess.run([sys.executable, "-c", program], timeout=30, check=True)

@@ -31,7 +31,7 @@ class AllocatorMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.allocator = Allocator(CAPACITY_PAGES * PAGE_BYTES)
+        self.allocator = Allocator(CAPACITY_PAGES * PAGE_BYTES, PAGE_BYTES)
         self.owner: dict[int, int] = {}
         self.warm: set[int] = set()
 

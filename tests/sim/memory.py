@@ -136,7 +136,7 @@ class SimAllocator(Allocator):
     """The real allocator; what it frees is gone from memory."""
 
     def __init__(self, memory: dict[int, bytes], capacity_bytes: int) -> None:
-        super().__init__(capacity_bytes)
+        super().__init__(capacity_bytes, page_bytes=4096)
         self.memory = memory
 
     def free(self, offset: int) -> int:

@@ -469,7 +469,7 @@ segment.writable(0, 1 << 20)[:] = bytes([7]) * (1 << 20)
 held = segment.readers.view(1 << 19, 100) if {view_first} else [7]
 if ctypes.CDLL(None).mlockall({flags}):
     sys.exit(77)
-segment.readers.view(1 << 18, 100)
+other = segment.readers.view(1 << 18, 100)
 if {unlocks}:
     ctypes.CDLL(None).munlockall()
 for value in range(3):
