@@ -100,7 +100,7 @@ class Host:
                 messages.SUPERSEDED: self._on_superseded,
                 messages.EXIT: self._on_exit,
                 messages.END_ACTOR: self._on_end_actor,
-                messages.EVENTS_WANTED: lambda message: workplace.events.send(message[3]),
+                messages.EVENTS_WANTED: workplace.events.send,
             }
         )
         report.install(runtime, Running(workplace, self.actors).details)
@@ -366,9 +366,9 @@ class Host:
     # -- what arrives ----------------------------------------------------------------------------
 
     def _on_message(self, sender: bytes, message: list[Any], payloads: list[bytes]) -> None:
-        kind = message[1]
+        _version, kind, _payload_count, *fields = message
         if kind == messages.CALL:
-            rows, incarnation, now = message[3], message[4], time.monotonic()
+            (rows, incarnation), now = fields, time.monotonic()
             if payloads and node_of(sender) == self.runtime.node:
                 self._accept(unpackb(payloads[0]))
             if len(rows) == 1:  # As mostly: a comprehension costs as much as the call.
@@ -376,11 +376,12 @@ class Host:
             else:
                 self._queue([ActorCall(sender, row, incarnation, now) for row in rows])
         elif kind == messages.RUN:
-            self._on_run(sender, message, payloads)
+            self._on_run(sender, fields, payloads)
         elif kind == messages.START_ACTOR:
-            self._queue([ActorStart(row) for row in message[3]])
+            (actors,) = fields
+            self._queue([ActorStart(row) for row in actors])
         elif kind == messages.CONSUMED:
-            self.workplace.outbound.consumed(sender, message[3], message[4])
+            self.workplace.outbound.consumed(sender, *fields)
 
     def _accept(self, held: list[list[bytes]]) -> None:
         """A caller has taken holds for us; they are of use where serve() runs the calls."""
@@ -397,8 +398,8 @@ class Host:
         arrived = self.runtime.inbox.arrived
         run_all(map(called, (self.queue.items.extend, arrived.__delitem__), (items, 0)))
 
-    def _on_run(self, sender: bytes, message: list[Any], payloads: list[bytes]) -> None:
-        client, number, spec, first, count, low, high, mode, gpus, held = message[3:13]
+    def _on_run(self, sender: bytes, fields: list[Any], payloads: list[bytes]) -> None:
+        client, number, spec, first, count, low, high, mode, gpus, held = fields
         key = (client, number)
         task_class = self.classes.get(key)
         if task_class is None:
@@ -430,16 +431,15 @@ class Host:
 
     # -- the lifeline (background thread) ----------------------------------------------------------
 
-    def _on_reclaim(self, message: list[Any]) -> None:
+    def _on_reclaim(self, count: int | None) -> None:
         self.runtime.read_pending()
         self.tasks.held_up()  # The node would not ask where it had heard of what has ended.
-        rows = self.queue.take_back(message[3])
+        rows = self.queue.take_back(count)
         self.runtime.call(messages.RECLAIMED, rows)
 
-    def _on_interrupt(self, message: list[Any]) -> None:
+    def _on_interrupt(self, client: bytes, first: int, item: int, recursive: bool) -> None:
         runtime = self.runtime
         runtime.read_pending()
-        client, first, item, recursive = message[3:7]
         work = self.queue.cancel(client, first, item, self._begun(first))
         if work is not None:
             self.tasks.cancel_waiting(work, item)
@@ -461,23 +461,22 @@ class Host:
         running = self.interrupts.running
         return running.at() - first if running is not None else -1
 
-    def _on_superseded(self, message: list[Any]) -> None:
+    def _on_superseded(self, client: bytes, first: int, item: int) -> None:
         """Stop a task that has ended elsewhere.
 
         One that is not here has ended, or is still on its way: then it runs for nothing. To keep
         the word for it would stop a run that somebody asks for later.
         """
         self.runtime.read_pending()
-        client, first, item = message[3:6]
         self.queue.supersede(client, first, item)
         if self.queue.cancel(client, first, item, self._begun(first)) is None:
             execution = self.interrupts.request(client, first + item)
             if execution is not None:
                 context.cancel_children(self.runtime, execution.unwanted)
 
-    def _on_end_actor(self, message: list[Any]) -> None:
+    def _on_end_actor(self, actor: bytes, incarnation: int, killed: bool) -> None:
         self.runtime.read_pending()
-        end = ActorEnd(message[3], message[4], killed=bool(message[5]))
+        end = ActorEnd(actor, incarnation, killed=bool(killed))
         if end.killed:
             self.actors.kill(end)  # Now, not behind the calls that it is to prevent.
             self.runtime.call(messages.ACTOR_KILLED, end.actor, end.incarnation)
@@ -485,12 +484,12 @@ class Host:
             self.queue.items.append(end)
         self.workplace.wake_main()
 
-    def _on_exit(self, message: list[Any]) -> None:
+    def _on_exit(self, reason: str) -> None:
         if self.runtime.node_died is not None or context.main is not None:
             # Nobody is left to report to, or user code is in the way: leave now.
             self.workplace.leave_now(0 if self.runtime.node_died is None else 1)
-        self._may_stay = message[3] in _WHEN_DONE
-        self.workplace.leave(message[3] or "the node asked")
+        self._may_stay = reason in _WHEN_DONE
+        self.workplace.leave(reason or "the node asked")
 
 
 class _ServesShared(threading.local):

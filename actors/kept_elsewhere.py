@@ -29,9 +29,8 @@ _NAMING = frozenset((outcome.STORED, outcome.ELSEWHERE, outcome.HOLDING))
 class _Heard(WeakValueDictionary[ActorId, "KeptElsewhere"]):
     """The actors of a worker that wait for what other nodes have."""
 
-    def __call__(self, message: list[Any]) -> None:
+    def __call__(self, actor: ActorId, *kept: Any) -> None:
         """JOURNAL_KEPT."""
-        _version, _kind, _payloads, actor, *kept = message
         waiting = self.get(actor)
         if waiting is not None:  # Else it has ended.
             waiting.kept(*kept)

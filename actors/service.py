@@ -76,9 +76,7 @@ class Service(Workplace):
         runtime.child_made = lambda number: context.note_child(runtime, number)
         runtime.lifeline_rules[messages.END_ACTOR] = self._on_end_actor
         runtime.lifeline_rules[messages.INTERRUPT] = self._on_interrupt
-        runtime.lifeline_rules[messages.EVENTS_WANTED] = lambda message: self._send_events(
-            message[3]
-        )
+        runtime.lifeline_rules[messages.EVENTS_WANTED] = self._send_events
         install(runtime, Running(self, self.actors).details)
 
     def run_async_on(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -174,17 +172,18 @@ class Service(Workplace):
     # -- what arrives ----------------------------------------------------------------------------
 
     def _on_message(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
-        kind, items = message[1], self.queue.items
+        _version, kind, _payload_count, *fields = message
+        items = self.queue.items
         if kind == messages.CALL:
-            rows, incarnation, now = message[3], message[4], time.monotonic()
+            (rows, incarnation), now = fields, time.monotonic()
             if len(rows) == 1:  # As mostly: a comprehension costs as much as the call.
                 items.append(ActorCall(sender, rows[0], incarnation, now))
             else:
                 items.extend([ActorCall(sender, row, incarnation, now) for row in rows])
         elif kind == messages.START_ACTOR:
-            items.extend(map(ActorStart, message[3]))
+            items.extend(map(ActorStart, *fields))
         elif kind == messages.CONSUMED:
-            self.outbound.consumed(sender, message[3], message[4])
+            self.outbound.consumed(sender, *fields)
         self._wake()  # It may have been read by a thread that waits for something else.
 
     def _send_events(self, question: int | None = None) -> None:
@@ -206,8 +205,8 @@ class Service(Workplace):
 
     # -- ends ------------------------------------------------------------------------------------
 
-    def _on_end_actor(self, message: list[Any]) -> None:
-        end = ActorEnd(message[3], message[4], killed=bool(message[5]))
+    def _on_end_actor(self, actor: bytes, incarnation: int, killed: bool) -> None:
+        end = ActorEnd(actor, incarnation, killed=bool(killed))
         if end.killed:
             self._end_killed(end)  # Now, not behind the calls that it is to prevent.
             self.runtime.call(messages.ACTOR_KILLED, end.actor, end.incarnation)
@@ -225,8 +224,7 @@ class Service(Workplace):
         self.actors.kill(end)
         self.paced.keep_those_of(self.actors.instances)
 
-    def _on_interrupt(self, message: list[Any]) -> None:
-        client, first, item, recursive = message[3:7]
+    def _on_interrupt(self, client: bytes, first: int, item: int, recursive: bool) -> None:
         self.runtime.read_pending()
         running = self.paced.cancel(client, first + item)
         if running is None:

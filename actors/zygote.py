@@ -74,14 +74,15 @@ def serve(descriptor: int, directory: str, begun: int) -> int:
         wake.clear()
         received, alive = channel.drain()
         for packed in received:
-            message = frames.unpack(packed)
-            if message[1] == messages.FORK:
-                request = [message[3], {**message[4], "begun": begun}]
+            _version, kind, _payload_count, *fields = frames.unpack(packed)
+            if kind == messages.FORK:
+                process, details = fields
+                request = [process, {**details, "begun": begun}]
                 pid = _fork(channel, children, descendants, request, directory)
-                unused.begin(pid, message[4]["env"])
-            elif message[1] == messages.GUARD:
+                unused.begin(pid, details["env"])
+            elif kind == messages.GUARD:
                 guards = guards or Guards(_lease_table(channel))
-                _guard(guards, children, message[3], message[4])
+                _guard(guards, children, *fields)
         alive = _reap(channel, children, guards, descendants, unused) and alive
     end_all(children)
     return 0

@@ -79,7 +79,7 @@ def handle(cluster: ClusterParts, sender: Sender, header: bytes, payloads: list[
             rule = cluster.open_rules.get(row.kind)
             if rule is not None:
                 check_role(row, sender.role, message, sender.peer)
-                rule(sender, *message[3:], *payloads)
+                rule(sender, *message[frames.FIELDS], *payloads)
                 return
         member = cluster.members.get(sender.peer)
         if member is None:
@@ -91,7 +91,7 @@ def handle(cluster: ClusterParts, sender: Sender, header: bytes, payloads: list[
         if row is _RELAY:
             _relay(cluster, member, payloads)
         else:
-            cluster.link_rules[row.kind](sender.peer, *message[3:], *payloads)
+            cluster.link_rules[row.kind](sender.peer, *message[frames.FIELDS], *payloads)
     except (RoleError, BreachError) as error:
         if isinstance(error, ForeignError) and _is_early(cluster, (sender, header, payloads)):
             return
@@ -126,7 +126,7 @@ def _follows(cluster: ClusterParts, message: LinkMessage) -> bool:
     What the GCS says does not, and comes from the head: it is what the others wait for.
     """
     early, peer = cluster.early_words, message[0].peer
-    if peer not in early.waiting or frames.unpack(message[1])[1] in cluster.open_rules:
+    if peer not in early.waiting or frames.unpack(message[1])[frames.KIND] in cluster.open_rules:
         return False
     follows = early.follows(message)
     if follows and early.overflows(peer):

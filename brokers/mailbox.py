@@ -1,9 +1,6 @@
-"""What this node does at the messages of its processes, which come through its inbox.
+"""The node's handlers for the messages that its processes send to its inbox.
 
-What    A table with who obeys each message: a function that gets the process, the message as
-        frames.unpack() gives it, and the payloads. To hand fields on one by one, as the rules of
-        calls have it, would cost a batch of tasks more than the rule itself.
-Never   holds state.
+Each handler takes the node, the sending process, the payloads, and the fields of its message.
 """
 
 from __future__ import annotations
@@ -20,11 +17,10 @@ from .processes.peers import Process
 if TYPE_CHECKING:
     from .parts import NodeParts
 
-Rule = Callable[["NodeParts", Process, list[Any], list[bytes]], None]
+Rule = Callable[..., None]
 
 
-def _submit(node: NodeParts, process: Process, message: list[Any], payloads: list[bytes]) -> None:
-    batches = message[3]
+def _submit(node: NodeParts, process: Process, payloads: list[bytes], batches: list[Any]) -> None:
     if len(batches) != len(payloads):
         raise RemoteProtocolError("SUBMIT needs one payload a batch")
     job = node.job_of(process)
@@ -40,10 +36,7 @@ def _submit(node: NodeParts, process: Process, message: list[Any], payloads: lis
     node.scheduler.submit(process.identity, batches, payloads, inputs, record=record)
 
 
-def _finished(
-    node: NodeParts, process: Process, message: list[Any], _payloads: list[bytes]
-) -> None:
-    reports = message[3]
+def _finished(node: NodeParts, process: Process, _: list[bytes], reports: list[Any]) -> None:
     names = node.scheduler.books.function_names(process.identity, reports)
     functions = [name for name in names if name is not None]
     if functions:
@@ -52,33 +45,23 @@ def _finished(
     node.scheduler.finished(process.identity, reports, node.loop.now)
 
 
-def _made_again(
-    node: NodeParts, _process: Process, message: list[Any], _payloads: list[bytes]
-) -> None:
-    node.objects.reconstruction.ran(*message[3:])
+def _made_again(node: NodeParts, _process: Process, _: list[bytes], *fields: Any) -> None:
+    node.objects.reconstruction.ran(*fields)
 
 
-def _actor_started(
-    node: NodeParts, process: Process, message: list[Any], _payloads: list[bytes]
-) -> None:
-    for identity, incarnation, error in message[3]:
+def _actor_started(node: NodeParts, process: Process, _: list[bytes], started: list[Any]) -> None:
+    for identity, incarnation, error in started:
         node.dispatcher.started(process.identity, identity, incarnation, error)
 
 
-def _reconcile(
-    node: NodeParts, process: Process, message: list[Any], _payloads: list[bytes]
-) -> None:
+def _reconcile(node: NodeParts, process: Process, _: list[bytes], tasks: list[Any]) -> None:
     def answer() -> None:
-        node.scheduler.reconcile(process.identity, message[3])
+        node.scheduler.reconcile(process.identity, tasks)
 
     if node.cluster is None:
         answer()
     else:  # What became of these tasks may lie here, and the worker that ran them be gone.
         node.cluster.relays.call_behind(process.identity, answer)
-
-
-def _ping(_node: NodeParts, _process: Process, _message: list[Any], _payloads: list[bytes]) -> None:
-    return
 
 
 MAIL_RULES: dict[int, Rule] = {
@@ -87,5 +70,5 @@ MAIL_RULES: dict[int, Rule] = {
     messages.MADE_AGAIN: _made_again,
     messages.ACTOR_STARTED: _actor_started,
     messages.RECONCILE: _reconcile,
-    messages.PING: _ping,
+    messages.PING: lambda *_: None,
 }

@@ -396,16 +396,17 @@ class Node:
             return
         try:
             message = frames.unpack(header)
-            rule = MAIL_RULES.get(message[1])
-            if rule is None or message[2] != len(payloads):
+            _version, kind, payload_count, *fields = message
+            rule = MAIL_RULES.get(kind)
+            if rule is None or payload_count != len(payloads):
                 raise errors.RemoteProtocolError("not a message for a node")
             check_fields(message)
             cluster = self.cluster
-            if cluster is not None and cluster.loans.take_mail(process, message[1], header):
-                if message[1] == messages.ACTOR_STARTED:  # Its home hears of it; what it holds is
-                    self.estates.started(message[3])  # counted here.
+            if cluster is not None and cluster.loans.take_mail(process, kind, header):
+                if kind == messages.ACTOR_STARTED:
+                    self.estates.started(*fields)  # The actor's references are counted here.
                 return
-            rule(self, process, message, payloads)
+            rule(self, process, payloads, *fields)
         except Exception as error:  # A broken client must not end the node that serves others.
             self.refuse(process, error)
 
@@ -594,7 +595,7 @@ class Node:
         """Obey one message of a process's calls; what is malformed is counted, never fatal."""
         try:
             message = frames.unpack(packed)
-            kind = message[1]
+            kind = message[frames.KIND]
             who: ProcessId | Process = process.identity
             rule = self.told_rules.get(kind)
             if rule is None:
@@ -606,8 +607,7 @@ class Node:
             cluster = self.cluster
             if cluster is not None and cluster.loans.take_call(process, kind, packed):
                 return
-            message[2] = who  # In the place of the count of payloads, which calls do not have.
-            rule(*message[2:])
+            rule(who, *message[frames.FIELDS])
         except Exception as error:  # A broken client must not end the node that serves others.
             self.refuse(process, error)
             if len(packed) > 2 and packed[2] in messages.REQUESTS:

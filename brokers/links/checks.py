@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import frames
 from zray.protocol.ids import NodeId
 from zray.protocol.link_messages import LINK_ROWS
 from zray.protocol.link_rows import LinkMessage
@@ -62,12 +63,12 @@ def check_link_message(
 
     Raises BreachError for any other.
     """
-    kind = message[1]
+    kind = message[frames.KIND]
     row = LINK_ROWS.get(kind)
     if row is None:
         raise BreachError(f"{NAMES.get(kind, kind)} is not for a node")
     least, most = row.payloads
-    if message[2] != payload_count or not least <= payload_count <= most:
+    if message[frames.PAYLOAD_COUNT] != payload_count or not least <= payload_count <= most:
         raise BreachError(f"{row.name} with {payload_count} payloads")
     if not row.fields:
         return row
@@ -77,7 +78,9 @@ def check_link_message(
             raise BreachError(f"{row.name} with a malformed field {name!r}")
         at += 1
     speaks = row.speaks
-    if speaks is not None and not speaks(message[3:], homes_of(sender), homes_of(receiver)):
+    if speaks is not None and not speaks(
+        message[frames.FIELDS], homes_of(sender), homes_of(receiver)
+    ):
         raise ForeignError(f"{row.name} of what is not its own, or not this node's")
     return row
 
@@ -90,6 +93,6 @@ def check_role(row: LinkMessage, role: Role, message: Sequence[Any], sender: Nod
     if (
         speaks is not None
         and role is not Role.NODE
-        and not speaks(message[3:], (sender,), (sender,))
+        and not speaks(message[frames.FIELDS], (sender,), (sender,))
     ):
         raise RoleError(f"a {role} may send {row.name} only of itself and its own jobs")

@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Any
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import frames
 from zray.protocol.messages import MESSAGES
 
 _ROWS = {row.kind: row for row in MESSAGES}
@@ -19,7 +20,7 @@ _CHECKS = {row.kind: tuple(row.fields.values()) for row in MESSAGES if row.recei
 
 def check_fields(message: list[Any]) -> None:
     """Raise RemoteProtocolError where a field of this message is not what its row says."""
-    kind = message[1]
+    kind = message[frames.KIND]
     at = 3
     for check in _CHECKS.get(kind, ()):
         if not check(message[at]):

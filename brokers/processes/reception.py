@@ -138,9 +138,9 @@ class Reception:
         ``peer_pid`` is the kernel's word: ids lie open in the names of files, and who has one
         must not be taken for the process it belongs to.
         """
-        if message[1] != messages.HELLO:
+        if message[frames.KIND] != messages.HELLO:
             raise errors.RemoteProtocolError("a connection that does not begin with HELLO")
-        identity, role, pid, details = message[3:]
+        identity, role, pid, details = message[frames.FIELDS]
         if type(identity) is not bytes or len(identity) != 8 or type(pid) is not int or pid <= 0:
             raise errors.RemoteProtocolError("HELLO with a malformed process id or pid")
         if node_of(identity) != self._node or identity == self._node:

@@ -239,23 +239,24 @@ class Workers:
                             process.kill()
 
     def _handle(self, message: list[Any]) -> None:
-        kind = message[1]
+        _version, kind, _payload_count, *fields = message
         if kind == messages.ZYGOTE_READY:
             self.ready = True
         elif kind == messages.FORKED:
-            gone = (each for each in self._gone if each.process == message[3])
-            worker = self.by_process.get(message[3]) or next(gone, None)
-            if worker is not None and message[4] < 0:
-                worker.refusal = os.strerror(-message[4])
+            process, pid = fields
+            gone = (each for each in self._gone if each.process == process)
+            worker = self.by_process.get(process) or next(gone, None)
+            if worker is not None and pid < 0:
+                worker.refusal = os.strerror(-pid)
                 self.exited.append(worker)
             elif worker is not None:
-                worker.pid = message[4]
+                worker.pid = pid
                 self.by_pid[worker.pid] = worker
                 if worker.pid in self._early:
                     worker.status = self._early.pop(worker.pid)
                     self.exited.append(worker)
         elif kind == messages.CHILD_EXITED:
-            pid, status = message[3], message[4]
+            pid, status = fields
             worker = self.by_pid.pop(pid, None)
             if worker is not None:
                 worker.status = status

@@ -52,7 +52,8 @@ _BUSY_S = 0.0005
 _UNPIN_READS_MAX = 64
 _REFUSALS_SHOWN = 3
 
-LifelineRule = Callable[[list[Any]], None]
+LifelineRule = Callable[..., None]
+"""Takes the fields of a message on the lifeline."""
 
 
 def _error_outcome(what: str, reason: str) -> bytes:
@@ -429,7 +430,7 @@ class Client(Sender):
         except errors.RemoteProtocolError:
             session.unhandled += 1
             return
-        if message[1] in _WORKER_KINDS:
+        if message[frames.KIND] in _WORKER_KINDS:
             if self.worker_message is not None:
                 self.worker_message(sender, message, payloads)
                 if session.references.news:
@@ -453,7 +454,7 @@ class Client(Sender):
     def _refuse(self, received: Message, error: Exception) -> None:
         self.session.unhandled += 1
         if self.session.unhandled <= _REFUSALS_SHOWN:
-            name = messages.NAMES[frames.unpack(received[1])[1]]
+            name = messages.NAMES[frames.unpack(received[1])[frames.KIND]]
             # On stderr, unless the program has said where its log goes.
             who = received[0].hex()
             _log.warning("zray: refused a malformed %s of process %s: %r", name, who, error)
@@ -498,24 +499,24 @@ class Client(Sender):
 
     # -- the node's word, in the background thread ---------------------------------------------
 
-    def _unpin(self, message: list[Any]) -> None:
+    def _unpin(self, objects: list[bytes]) -> None:
         self.objects.kept_views.clear()
         # The slower of two runs may have made it when we expected nothing, and so read nothing.
         self.read_pending(_UNPIN_READS_MAX)
         with self.lock:
             self.session.references.collect()
-            forgotten = self.session.references.unpin(message[3])
+            forgotten = self.session.references.unpin(objects)
             self.session.outbox.call(messages.UNPINNED, forgotten)
         self.flush()
 
-    def _reclaim_store(self, _message: list[Any]) -> None:
+    def _reclaim_store(self) -> None:
         self.objects.give_back()
         self._cycles.begin()
 
-    def _recall(self, message: list[Any]) -> None:
+    def _recall(self, worker: bytes) -> None:
         with self.lock:
             busy = time.monotonic() - self.background.last_flush < _BUSY_S
-            self.session.tasks.leases.revoked(message[3], busy=busy)
+            self.session.tasks.leases.revoked(worker, busy=busy)
         self.background.obeyed()
         self.flush()
 
@@ -602,7 +603,7 @@ class Client(Sender):
             self.session.callbacks.clear()
         rule = self.lifeline_rules.get(messages.EXIT)
         if rule is not None:
-            rule([0, messages.EXIT, 0, reason])
+            rule(reason)
 
     def close(self, *, node_ends: bool = False) -> None:
         """Say goodbye, stop the thread, close every socket. Safe to call twice.

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sized
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from zray.client.ends import how_it_left
 from zray.protocol import frames
@@ -52,7 +52,7 @@ class _Client(Protocol):
     wake: Wake
     inbox: Edges
     lifeline: Channel
-    lifeline_rules: dict[int, Callable[[list[Any]], None]]
+    lifeline_rules: dict[int, Callable[..., None]]
     turns: Turns
     reads: int
     closed: bool
@@ -295,9 +295,9 @@ class Duties:
         received, alive = client.lifeline.drain()
         for packed in received:
             message = frames.unpack(packed)
-            rule = client.lifeline_rules.get(message[1])
+            rule = client.lifeline_rules.get(message[frames.KIND])
             if rule is not None:
-                rule(message)
+                rule(*message[frames.FIELDS])
         if not alive and not client.closed:
             client.node_lost(how_it_left(client.directory, may_wait=client.inbox_loop is None))
             client.closed = True

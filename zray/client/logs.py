@@ -14,18 +14,18 @@ from zray.protocol import messages
 from zray.protocol.printed import MARK
 
 
-def driver_rules() -> dict[int, Callable[[list[Any]], None]]:
+def driver_rules() -> dict[int, Callable[..., None]]:
     """Return the lifeline rules of a driver."""
     return {messages.LOG: _print_lines}
 
 
-def _print_lines(message: list[Any]) -> None:
+def _print_lines(printed: list[list[Any]]) -> None:
     rows = []
-    for row in message[3]:
-        if row[2].startswith(MARK):
-            bars.received(row[2])
+    for label, is_err, text in printed:
+        if text.startswith(MARK):
+            bars.received(text)
         else:
-            rows.append(row)
+            rows.append((label, is_err, text))
     for is_stderr in (False, True):
         lines = [f"({label}) {text}" for label, is_err, text in rows if is_err == is_stderr]
         write_lines(sys.stderr if is_stderr else sys.stdout, lines)

@@ -46,8 +46,7 @@ def install(runtime: Runtime, details: Details | None = None) -> None:
         details: what else there is to say.
     """
 
-    def answer(message: list[Any]) -> None:
-        question, about = message[3:5]
+    def answer(question: int, about: Any) -> None:
         runtime.origins.send()  # Who asks may be after what they say.
         try:
             state = bounded(state_of(runtime, about, details))

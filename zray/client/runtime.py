@@ -377,9 +377,9 @@ class Runtime(Gets):
             self.session.after_arrival()
         self.turns.wake_all()
 
-    def _lives_over(self, message: list[Any]) -> None:
+    def _lives_over(self, ended: list[list[Any]]) -> None:
         with self.lock:
-            for actor, incarnation in message[3]:
+            for actor, incarnation in ended:
                 self.session.actors.life_ended(actor, incarnation)
 
     # -- actor calls ---------------------------------------------------------------------------

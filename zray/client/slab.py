@@ -10,7 +10,7 @@ caller still appends to it, and would copy all of it for the sake of one call.
 from __future__ import annotations
 
 import weakref
-from functools import partial
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from zray.errors import ObjectStoreFullError
@@ -18,7 +18,6 @@ from zray.protocol.arguments import StoredValues
 from zray.protocol.limits import RELEASE_LINGER_S, SLAB_BYTES, SLAB_PART_BYTES_MAX
 from zray.refs import ObjectRef
 from zray.serialization import blob
-from zray.signals.steps import at_once
 
 if TYPE_CHECKING:
     from zray.client.gets import Gets
@@ -45,6 +44,7 @@ class Slab:
         self._holder: ObjectRef[Any] | None = None
         self._view = memoryview(b"")
         self._used = 0
+        self._unpin: Callable[[], None] = lambda: None
         self._last_check = (0.0, 0)
         """The time of the last close_if_unused(), and the bytes that were used then."""
 
@@ -78,16 +78,16 @@ class Slab:
         with client.lock:
             self._close()
             holder = share_extent(client, *extent, self._capacity)
+            # An open view keeps the node from moving the slab while this process writes to it.
+            self._unpin = client.session.references.view_opened(holder.key)
             self._view, self._used = view, 0
-            # The count of views keeps the node from moving the slab while this process writes.
-            pin = partial(client.session.references.views.__setitem__, holder.key, 1)
-            at_once(pin, partial(setattr, self, "_holder", holder))
+            self._holder = holder
         return True
 
     def _close(self) -> None:
-        if self._holder is not None:
-            unpin = partial(self._client.session.references.views.pop, self._holder.key, None)
-            at_once(unpin, partial(setattr, self, "_holder", None))
+        self._holder = None
+        self._unpin()
+        self._view = memoryview(b"")
 
     def close_if_unused(self, now: float) -> None:
         """Free the slab if it has been idle for a while and no pending call refers to it.
@@ -96,13 +96,13 @@ class Slab:
         each call of a long backlog.
         """
         checked_at, used = self._last_check
-        if self._holder is None or now - checked_at < RELEASE_LINGER_S / 2:
+        if not self._view or now - checked_at < RELEASE_LINGER_S / 2:
             return
         with self._client.lock:
             self._last_check = (now, self._used)
-            if used == self._used:
-                key, others = self._holder.key, weakref.ref(self._holder)
+            if used == self._used and self._holder is not None:
+                others = weakref.ref(self._holder)
                 self._holder = None
                 self._holder = others()
-                if self._holder is None:
-                    self._client.session.references.views.pop(key, None)
+            if self._holder is None:
+                self._close()

@@ -20,6 +20,9 @@ from .messages import MESSAGES
 from .packing import packb, unpackb
 from .sizes import check_size
 
+KIND, PAYLOAD_COUNT, FIELDS = 1, 2, slice(3, None)
+"""The parts of an unpacked header. Handlers take the fields as named parameters."""
+
 _ROWS: tuple[Message | LinkMessage, ...] = (*MESSAGES, *LINK_MESSAGES)
 _FIELD_COUNT = {row.kind: len(row.fields) for row in _ROWS}
 _NAMES = {row.kind: row.name for row in _ROWS}
@@ -77,9 +80,9 @@ def unpack(header: bytes) -> list[Any]:
         raise RemoteProtocolError(f"a header that is not msgpack: {error}") from None
     if type(message) is not list or len(message) < 3 or message[0] != PROTOCOL_VERSION:
         raise RemoteProtocolError(f"not a zray header of version {PROTOCOL_VERSION}")
-    kind = message[1]
+    kind = message[KIND]
     expected = _FIELD_COUNT.get(kind) if type(kind) is int else None
-    if expected is None or type(message[2]) is not int:
+    if expected is None or type(message[PAYLOAD_COUNT]) is not int:
         raise RemoteProtocolError(f"unknown message kind {kind!r}")
     if len(message) != expected + 3:
         name = _NAMES[kind]

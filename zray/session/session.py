@@ -1,9 +1,7 @@
-"""The session's door: one rule for each message that reaches a client.
+"""The state machine of a client: references, tasks, actor calls and streams.
 
-What    Session joins references, tasks, actor calls and streams, resolves arguments that are
-        not ready yet, and turns a death into retries or errors.
-Never   opens a socket, reads a clock, starts a thread, pickles.
-Spec    docs/reference/protocol.md.
+Session has one handler for each message that reaches a client (docs/reference/protocol.md), and
+turns the death of a process into retries or errors. It does no I/O and never unpickles.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sized
@@ -265,45 +263,58 @@ class Session:
 
     def handle(self, sender: bytes, message: list[Any], payloads: list[bytes]) -> None:
         """Apply one mailbox message. Unknown kinds for a client are counted, not obeyed."""
-        rule = self._RULES.get(message[1])
-        if rule is None:
+        _version, kind, _payload_count, *fields = message
+        if kind in self._HANDLERS:
+            self._HANDLERS[kind](self, sender, payloads, *fields)
+        elif kind not in self._NODE_HANDLERS:
             self.unhandled += 1
-            return
-        rule(self, sender, message, payloads)
+        elif sender == self.node:
+            self._NODE_HANDLERS[kind](self, *fields)
 
-    def _results(self, _sender: bytes, message: list[Any], payloads: list[bytes]) -> None:
+    def _results(
+        self,
+        _sender: bytes,
+        payloads: list[bytes],
+        first: int,
+        low: int,
+        count: int,
+        special: bool,
+        busy_us: int,
+    ) -> None:
         outcomes = payloads if len(payloads) > 1 else msgpack.unpackb(payloads[0])
-        if message[7]:
-            self.tasks.timed(message[3], message[5], message[7])
-        self.tasks.results_arrived(message[3], message[4], message[5], outcomes, message[6])
+        if busy_us:
+            self.tasks.timed(first, count, busy_us)
+        self.tasks.results_arrived(first, low, count, outcomes, special)
 
-    def _given_back(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
-        self.tasks.given_back(sender, *message[3:6])
+    def _given_back(self, sender: bytes, _: list[bytes], first: int, low: int, high: int) -> None:
+        self.tasks.given_back(sender, first, low, high)
 
-    def _map_results(self, _sender: bytes, message: list[Any], payloads: list[bytes]) -> None:
-        self.tasks.map_arrived(message[3], message[4], message[5], payloads[0])
+    def _map_results(self, _: bytes, values: list[bytes], first: int, low: int, count: int) -> None:
+        self.tasks.map_arrived(first, low, count, values[0])
 
-    def _replies(self, _sender: bytes, message: list[Any], payloads: list[bytes]) -> None:
-        batches, outcomes = self.tasks.batches, payloads or message[4]
-        if batches and not batches.keys().isdisjoint(message[3]):
-            self.tasks.replied(message[3], outcomes, message[5])  # No worker has both kinds.
+    def _replies(
+        self,
+        _: bytes,
+        payloads: list[bytes],
+        numbers: list[int],
+        inline: list[bytes],
+        special: bool,
+    ) -> None:
+        batches, outcomes = self.tasks.batches, payloads or inline
+        if batches and not batches.keys().isdisjoint(numbers):
+            self.tasks.replied(numbers, outcomes, special)  # No worker has both kinds.
         else:
-            self.actors.replied(message[3], outcomes, message[5])
+            self.actors.replied(numbers, outcomes, special)
 
-    def _actor_state(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
-        if sender == self.node:
-            for row in message[3]:
-                self.actors.state_changed(*row)
+    def _actor_state(self, states: list[list[Any]]) -> None:
+        for state in states:
+            self.actors.state_changed(*state)
 
-    def _keeps_up(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
-        process, keeps_up = message[3], message[4]
+    def _keeps_up(self, sender: bytes, _: list[bytes], process: bytes, keeps_up: bool) -> None:
         if node_of(process) == sender:
             self.actors.is_behind(process, not keeps_up)
 
-    def _process_died(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
-        if sender != self.node:
-            return
-        process, reason = message[3], message[4]
+    def _process_died(self, process: bytes, reason: str) -> None:
         self.outbox.disconnect(process)
         for batch in self.tasks.worker_died(process, reason):
             self._crash(batch, 0, batch.count, reason)
@@ -311,13 +322,15 @@ class Session:
         if self.tasks.batches:
             self.lost.add(process)
 
-    def _cancel_asked(self, _sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
-        self.on_cancel_asked(message[3], bool(message[4]), bool(message[5]))
+    def _cancel_asked(
+        self, _sender: bytes, _: list[bytes], number: int, force: bool, recursive: bool
+    ) -> None:
+        self.on_cancel_asked(number, bool(force), bool(recursive))
 
-    def _left_behind(self, _sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
+    def _left_behind(self, _sender: bytes, _: list[bytes], objects: list[bytes]) -> None:
         # Whoever says it: only that goes of which we have no word.
         references = self.references
-        for identity in message[3]:
+        for identity in objects:
             key = references.key_of(identity)
             if isinstance(key, int) and key not in references.registered:
                 references.left_behind(key, is_awaited=self._is_awaited(key))
@@ -352,10 +365,8 @@ class Session:
         else:
             self.lost.clear()
 
-    def _reconciled(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
-        if sender != self.node:
-            return
-        for first, low, high in message[3]:
+    def _reconciled(self, unknown: list[list[int]]) -> None:
+        for first, low, high in unknown:
             batch = self.tasks.batches.get(first)
             if batch is None:
                 continue
@@ -371,47 +382,44 @@ class Session:
         for item in range(low, high):
             self.tasks.failed(batch, item, found)
 
-    def _task_failed(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
-        if sender != self.node:
-            return
-        batch = self.tasks.batches.get(message[3])
+    def _task_failed(self, first: int, items: list[int], error: bytes) -> None:
+        batch = self.tasks.batches.get(first)
         if batch is not None:
-            for item in message[4]:
-                self.tasks.failed(batch, item, message[5])
+            for item in items:
+                self.tasks.failed(batch, item, error)
 
-    def _leased(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
-        if sender != self.node:
-            return
-        if message[4] is not None:
-            self.outbox.connect(message[4], message[5])
-        shape = self.tasks.classes[message[3]].shape
-        self.tasks.leases.granted(shape, message[4], is_revoked=message[6])
+    def _leased(self, class_no: int, worker: bytes | None, endpoint: str, revoked: bool) -> None:
+        if worker is not None:
+            self.outbox.connect(worker, endpoint)
+        self.tasks.leases.granted(self.tasks.classes[class_no].shape, worker, is_revoked=revoked)
 
-    def _located(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
-        if sender == self.node:
-            for identity, found in message[3]:
-                self.references.found(identity, found)
+    def _located(self, objects: list[list[bytes]]) -> None:
+        for identity, found in objects:
+            self.references.found(identity, found)
 
-    def _yielded(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
-        self.streams.yielded(sender, message[3], message[4], message[5])
+    def _yielded(
+        self, sender: bytes, _: list[bytes], number: int, index: int, found: bytes
+    ) -> None:
+        self.streams.yielded(sender, number, index, found)
 
-    def _ping(self, _sender: bytes, _message: list[Any], _payloads: list[bytes]) -> None:
-        return
-
-    _RULES: ClassVar[dict[int, Callable[[Any, bytes, list[Any], list[bytes]], None]]] = {
+    _HANDLERS: ClassVar[dict[int, Callable[..., None]]] = {
         messages.RESULTS: _results,
         messages.GIVEN_BACK: _given_back,
         messages.MAP_RESULTS: _map_results,
         messages.REPLIES: _replies,
-        messages.ACTOR_STATE: _actor_state,
-        messages.PROCESS_DIED: _process_died,
         messages.KEEPS_UP: _keeps_up,
         messages.LEFT_BEHIND: _left_behind,
         messages.CANCEL_ASKED: _cancel_asked,
+        messages.YIELDED: _yielded,
+        messages.PING: lambda *_: None,
+    }
+    """Each takes the sender, the payloads and the fields of its message."""
+    _NODE_HANDLERS: ClassVar[dict[int, Callable[..., None]]] = {
+        messages.ACTOR_STATE: _actor_state,
+        messages.PROCESS_DIED: _process_died,
         messages.RECONCILED: _reconciled,
         messages.TASK_FAILED: _task_failed,
         messages.LEASED: _leased,
         messages.LOCATED: _located,
-        messages.YIELDED: _yielded,
-        messages.PING: _ping,
     }
+    """Each takes the fields of a message that only this process's node may send."""

@@ -15,7 +15,6 @@ import os
 import threading
 import weakref
 from collections.abc import Callable
-from functools import partial
 from sys import getrefcount
 from typing import Any, Protocol, cast
 
@@ -55,13 +54,11 @@ class KeptView:
     One thread at a time has it: who takes it from where it is kept.
     """
 
-    __slots__ = ("_root", "_watch", "read")
+    __slots__ = ("_root", "_watch")
 
     def __init__(self, root: _Root, watch: _Watch) -> None:
         self._root = root
         self._watch = watch
-        self.read: Callable[[memoryview], Any] | None = None
-        """What makes the value of a view, where that can be known ahead; set by who keeps it."""
 
     def again(self) -> memoryview | None:
         """Return the bytes as they were at first; None: somebody still has what was read here."""
@@ -164,21 +161,6 @@ class Readers:
         for watch in weakref.getweakrefs(root):
             if type(watch) is _Watch:
                 return KeptView(root, watch)
-        return None
-
-    def view_again(self, buffer: memoryview) -> memoryview | None:
-        """Return the bytes that a part of a view showed at first, as another reader's.
-
-        None where the buffer is no part of a view.
-        """
-        address = self._frombuffer(buffer, "u1").__array_interface__["data"][0]
-        for watch in list(self._watches.values()):
-            overlay, offset, nbytes, _faults = watch.place
-            start = address - overlay.address - offset
-            if start >= 0 and start + len(buffer) <= nbytes:
-                # The first view keeps the extent, and the other one keeps the first.
-                other = self.view(offset, nbytes, partial(id, buffer))
-                return other[start : start + len(buffer)]
         return None
 
     def _another(self, offset: int, nbytes: int, key: int) -> Overlay | None:
