@@ -24,9 +24,8 @@ ALONG_FIRST_REFS_MAX = 4
 """Of so many refs in a value any inline value does, the first time: the node gets a copy too."""
 COPIED_VALUE_BYTES_MIN = 2 * 1024
 """A smaller value is copied into the arguments of calls however many take its ref."""
-COPIED_BYTES_MAX = 256 * 1024
-"""So much of a larger one is copied for calls that follow each other. Then it moves to shared
-memory, which costs as much once."""
+COPIED_BYTES_MAX = 32 * 1024
+"""A larger value moves to shared memory after so many bytes of repeated copies."""
 BATCH_TASKS = 128
 """Tasks in a full batch: one message, one queue entry. Each range of it takes all of it along."""
 
