@@ -20,8 +20,8 @@ from .parts import parts_of
 from .work import TaskClass
 from .worker import Worker
 
-Call = bytes | tuple[Any] | int
-"""A packed record, an immutable map item, or the index of a mutable one."""
+Call = bytes | tuple[Any]
+"""A packed argument record, or an immutable item of a map."""
 
 
 class WorkerExitError(BaseException):
@@ -59,15 +59,10 @@ class TaskCalls:
         except BaseException as error:
             return self.failed(running, error)
 
-    def _arguments(
-        self, task_class: TaskClass, data: Call
-    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        if isinstance(data, bytes):
-            return self.values.load_arguments(data, task_class.writable)
+    def _arguments(self, task_class: TaskClass, data: Call) -> tuple[Any, dict[str, Any]]:
         if isinstance(data, tuple):
             return data, {}
-        assert self.values.work is not None
-        return (self.values.load_items(self.values.work.payload, task_class.writable)[data],), {}
+        return self.values.load_arguments(data, task_class.writable)
 
     def _retrying(
         self,

@@ -208,9 +208,7 @@ class TaskRunner:
     def _load_items(self, work: TaskRange) -> Sequence[Any]:
         """Return a tuple of items that can run in bulk, or a task_calls.Call for each item."""
         task_class = work.task_class
-        items = self.values.load_items(work.payload, task_class.writable)
-        if not isinstance(items, tuple):
-            return range(len(items))
+        items = self.values.load_items(work.payload)
         is_bulk = not task_class.runs_singly and task_class.retry_types is None
         return items if is_bulk else [(item,) for item in items]
 

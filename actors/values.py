@@ -13,7 +13,7 @@ import pickle
 import time
 from collections.abc import Callable, Iterable
 from threading import get_ident
-from typing import Any, cast
+from typing import Any
 
 from zray import errors
 from zray.client.runtime import Runtime
@@ -116,13 +116,9 @@ class Values:
                 self.runtime.garbage.extend(brought)
         return tuple(positional), kwargs
 
-    def load_items(self, data: bytes, writable: bool = False) -> tuple[Any, ...] | list[Any]:
-        """Return the items of a map: a tuple if they are immutable, else a list for one use."""
-        record = unpack_record(data)
-        items: Any = self._load_values(record, writable)
-        for position, (identity, found) in record.entries.items():  # Only in older formats.
-            items[position] = self.fetch(identity or b"", found, writable)
-        return cast("tuple[Any, ...] | list[Any]", items)
+    def load_items(self, data: bytes) -> tuple[Any, ...]:
+        """Return the immutable items of a map batch."""
+        return tuple(self._load_values(unpack_record(data), False))
 
     def _load_values(self, record: ArgumentRecord, writable: bool) -> Any:
         values = record.values

@@ -359,6 +359,8 @@ class Scheduler:
         """Hand out all that can be handed out now."""
         if self.claims:
             self._actor_claims.serve()
+            if self.claims and not self.places.claim_fits_here(self.claims[0]):
+                self.leases.recall()  # A busy lease holder would keep the resources for ever.
             self._keep_pool()
         if self.leases.goes_first:
             self.leases.serve()

@@ -69,12 +69,11 @@ def share_middle(echo: Any) -> list[Any]:
 
 
 def a_round(echo: Any, *, waits_for_weights: bool) -> Any:
-    """Have some tasks divided among leased workers, as if the same had been done before."""
+    """Have some tasks divided among leased workers, as if they were known to be short."""
     tasks = current.runtime().session.tasks
-    wait_until(lambda: zray.get(same.remote(0)) == 0 and not tasks.batches)
-    tasks.rounds.expected = 6
+    wait_until(lambda: zray.get(same.remote(0)) == 0 and tasks.leases.held)
     for task_class in tasks.classes:
-        task_class.each_us = 2000
+        task_class.each_us, task_class.may_pipeline = 2000, True
     weights = echo.same.remote(1) if waits_for_weights else 1
     return zray.get([same.remote(weights) for _ in range(6)])
 
@@ -86,7 +85,7 @@ def a_window() -> Any:
     refs = []
     for number in range(5):
         for task_class in runtime.session.tasks.classes:
-            task_class.each_us = 1000
+            task_class.each_us, task_class.may_pipeline = 1000, True
         refs.append(same.remote(number))
         zray.wait(refs[-1:], timeout=0)  # It leaves alone.
     return zray.get(refs)
@@ -106,6 +105,8 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "pass-on": lambda echo: [same.remote(same.remote(1)), echo.same.remote(same.remote(2))],
     "share": share_middle,
     "pass-many": lambda _echo: [size.remote(zray.put(bytes(60_000))) for _ in range(24)],
+    "slab": lambda _echo: [size.remote(bytes(200_000)) for _ in range(24)],
+    "map-of-lists": lambda _echo: [*same.map([[1], same.remote(2), [3]])],
     "nested": lambda _echo: zray.get(same.remote([same.remote(1)])),
     "round": lambda echo: a_round(echo, waits_for_weights=False),
     "round-behind": lambda echo: a_round(echo, waits_for_weights=True),

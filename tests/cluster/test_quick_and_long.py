@@ -125,7 +125,7 @@ def test_quick_tasks_of_threads_do_not_wait_behind_a_long_one():
         thread.start()
     try:
         for _ in range(3):
-            wait_until(lambda: current.runtime().session.tasks.leases.is_quick)
+            wait_until(lambda: current.runtime().session.tasks.leases.held)
             zray.get(work.remote(LONG_S))
     finally:
         over.set()

@@ -25,8 +25,9 @@ def in_rounds(count=8):
     tasks = current.runtime().session.tasks
 
     def another():
-        assert zray.get([step.remote(at) for at in range(count)]) == list(range(count))
-        return tasks.rounds.expected and tasks.leases.held
+        for _ in range(4):
+            assert zray.get([step.remote(at) for at in range(count)]) == list(range(count))
+        return tasks.leases.held
 
     wait_until(another, what="rounds on leased workers")
 

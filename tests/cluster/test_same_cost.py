@@ -1,6 +1,6 @@
 """What programs pass with a call: the values are right, and nothing is kept for longer.
 
-What    Shared refs, results of tasks, values of the program's classes, and arrays in parcels, by
+What    Shared refs, results of tasks, values of the program's classes, and arrays in slabs, by
         the thousand as well as alone; what they take of the store, which comes back to 0.
 Never   measures: scripts/bench does.
 """
@@ -130,9 +130,9 @@ def test_arrays_of_many_calls_arrive_whole_and_may_be_written_to(node):
 
 
 def test_bytes_and_strings_of_many_tasks_go_together(node, monkeypatch):
-    parcels = current.runtime().parcels
-    written, write = [], parcels.write
-    monkeypatch.setattr(parcels, "write", lambda encoded: written.append(1) or write(encoded))
+    slab = current.runtime().slab
+    written, write = [], slab.write
+    monkeypatch.setattr(slab, "write", lambda encoded: written.append(1) or write(encoded))
     values = [bytes([i % 256]) * PART_BYTES for i in range(MANY // 2)]
     values += [chr(65 + i % 26) * PART_BYTES for i in range(MANY // 2)]
     assert zray.get([joined.remote(value, value[:1]) for value in values]) == [

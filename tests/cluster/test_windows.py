@@ -36,7 +36,7 @@ def on_leases():
             running.append(step.remote(0))
             if len(running) > 6:
                 running[:] = zray.wait(running)[1]
-        return sum(bool(lease.behind) for lease in leases.held.values()) == 2
+        return sum(len(lease.batches) > 1 for lease in leases.held.values()) == 2
 
     wait_until(lie_there, what="a window on two leased workers")
     zray.get(running)

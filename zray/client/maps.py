@@ -1,20 +1,20 @@
 """Encodes the items of f.map() so that each task gets what f.remote(item) would give it.
 
 Immutable items are pickled together as a tuple, which the worker unpickles once. Any other item is
-encoded as an ordinary call at the moment when the iterable yields it. Items of a list that share a
-large part would each copy it, so they are pickled together as a list, which the worker unpickles
-afresh for each item.
+encoded as an ordinary call at the moment when the iterable yields it. A large buffer that several
+items have in common, such as one array, is stored once and each task gets its own view of it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.client.arguments import Arguments, encode_arguments
 from zray.protocol.arguments import ArgumentRecord
-from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, MAP_CHUNK_TASKS
+from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, INLINE_BYTES_MAX, MAP_CHUNK_TASKS
 from zray.refs import ObjectRef
 from zray.serialization import arrays, blob
 from zray.serialization.blob import PLAIN
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from zray.client.runtime import Runtime
     from zray.session.dependency_resolver import RefArgs
 
-_SHARED_BYTES_PER_ITEM = 1024
-"""A group has one item for so many shared bytes: unpickling an item costs about as much."""
-_GROUP_MIN = 4
+_BULK_MIN = 4
+"""Fewer immutable items between mutable ones are not worth a batch of their own."""
+_BUFFERS_MAX = 16
 
 
 class Chunk(NamedTuple):
@@ -49,31 +49,27 @@ class MapEncoder:
     """
 
     def __init__(self, runtime: Runtime, *, spread: bool) -> None:
+        arrays.learn()
         self._runtime = runtime
         self._spread = spread
         self.chunks: list[Chunk] = []
         self._room_bytes = 0
         """The bytes that the last chunk can still take, if it has MODE_CALLS."""
+        self._buffers: dict[tuple[int, int], tuple[Any, ObjectRef[Any] | None]] = {}
+        """Recent large buffers by address and size, with a stored copy from their second use on.
+        Keeping a buffer alive keeps its address from being reused."""
 
     def add_sequence(self, items: Sequence[Any]) -> None:
         """Encode items that all exist already, so that none changes while the next is read."""
         iterator = iter(items)
         while chunk := tuple(islice(iterator, MAP_CHUNK_TASKS)):
             if _are_immutable(chunk):
-                self._add_together(len(chunk), blob.encode(chunk))
-                continue
-            index = next_try = 0
-            while index < len(chunk):
-                arguments = self._encode(chunk[index])
-                nbytes = arguments.encoded.nbytes
-                if index >= next_try and nbytes >= _GROUP_MIN * _SHARED_BYTES_PER_ITEM:
-                    group = chunk[index : index + nbytes // _SHARED_BYTES_PER_ITEM]
-                    next_try = index + len(group)
-                    if self._add_if_shared(group, nbytes):
-                        index = next_try
-                        continue
-                self._add_call(arguments)
-                index += 1
+                record = (arguments := Arguments.of(blob.encode(chunk))).place(self._runtime)
+                self.chunks.append(Chunk(MODE_MAP, len(chunk), [(record, {})], arguments.keep))
+                self._room_bytes = 0
+            else:
+                for item in chunk:
+                    self._add_call(item, may_change=False)
 
     def add_iterable(self, items: Iterable[Any]) -> None:
         """Encode each item before the iterable can change it for the next one."""
@@ -82,46 +78,49 @@ class MapEncoder:
             if type(item) in PLAIN or _are_immutable((item,)):
                 immutable.append(item)
                 continue
-            arguments = self._encode(item)
-            if len(immutable) >= _GROUP_MIN:
+            if len(immutable) >= _BULK_MIN:
                 self.add_sequence(immutable)
-            else:
-                for each in immutable:
-                    self._add_call(self._encode(each))
+                immutable.clear()
+            for each in (*immutable, item):
+                self._add_call(each, may_change=True)
             immutable.clear()
-            self._add_call(arguments)
         self.add_sequence(immutable)
 
-    def _encode(self, item: Any) -> Arguments:
-        return encode_arguments(self._runtime, item if self._spread else (item,), {})
-
-    def _add_call(self, arguments: Arguments) -> None:
-        record = arguments.place(self._runtime, self._runtime.slab, is_task=True)
+    def _add_call(self, item: Any, *, may_change: bool) -> None:
+        runtime = self._runtime
+        arguments = encode_arguments(runtime, item if self._spread else (item,), {})
+        encoded = arguments.encoded
+        if encoded.nbytes > INLINE_BYTES_MAX:
+            stored = [self._stored_copy(buffer, may_change) for buffer in encoded.buffers]
+            if any(stored):
+                arguments.encoded = blob.with_stored_buffers(encoded, stored)
+        record = arguments.place(runtime, runtime.slab, is_task=True)
         if self._room_bytes <= 0 or len(self.chunks[-1].calls) >= BATCH_TASKS_MAX:
             self.chunks.append(Chunk(MODE_CALLS, 0, [], []))
             self._room_bytes = BATCH_BYTES_MAX
         self.chunks[-1].calls.append((record, arguments.ref_args))
         self.chunks[-1].keep.extend(arguments.keep)
-        self._room_bytes -= len(record.values) + sum(
-            len(data) for _, data in record.entries.values()
-        )
+        self._room_bytes -= min(encoded.nbytes, INLINE_BYTES_MAX)
+        for _object_id, array in record.entries.values():
+            self._room_bytes -= len(array)
 
-    def _add_if_shared(self, group: Sequence[Any], first_bytes: int) -> bool:
-        """Encode items together if all of them take at most twice the bytes of the first."""
-        given = (each for item in group for each in item) if self._spread else group
-        if len(group) < _GROUP_MIN or any(isinstance(each, ObjectRef) for each in given):
-            return False
-        encoded = blob.encode(list(group))
-        if encoded.nbytes > 2 * first_bytes:
-            return False
-        self._add_together(len(group), encoded)
-        return True
+    def _stored_copy(self, buffer: memoryview, may_change: bool) -> ObjectRef[Any] | None:
+        """Return a reference to a copy of a large buffer if an earlier item had it too."""
+        if len(buffer) <= INLINE_BYTES_MAX:
+            return None
+        import numpy as np
 
-    def _add_together(self, count: int, encoded: blob.Encoded) -> None:
-        arguments = Arguments.of(encoded)
-        record = arguments.place(self._runtime, is_task=True)
-        self.chunks.append(Chunk(MODE_MAP, count, [(record, {})], arguments.keep))
-        self._room_bytes = 0
+        array = np.frombuffer(buffer, np.uint8)
+        key = (array.ctypes.data, len(array))
+        is_repeated, (_array, ref) = key in self._buffers, self._buffers.pop(key, (None, None))
+        if is_repeated and (
+            ref is None or (may_change and not np.array_equal(ref.result(), array))
+        ):
+            ref = self._runtime.objects.put(array, partial(ObjectRef, self._runtime))
+        if len(self._buffers) >= _BUFFERS_MAX:
+            del self._buffers[next(iter(self._buffers))]
+        self._buffers[key] = array, ref
+        return ref
 
 
 def _are_immutable(items: Sequence[Any]) -> bool:

@@ -171,6 +171,29 @@ def pickled(value: Any) -> Encoded:
     return _tuple(Encoded, (inband, (), (), len(inband), _PICKLED))
 
 
+def with_stored_buffers(encoded: Encoded, stored: Sequence[Any]) -> Encoded:
+    """Replace buffers of a pickled value by references to stored copies; None keeps a buffer."""
+    pairs = zip(stored, encoded.buffers, strict=True)
+    outer = encode(_Parts(encoded.inband, [ref or pickle.PickleBuffer(own) for ref, own in pairs]))
+    return outer._replace(refs=(*outer.refs, *encoded.refs))
+
+
+class _Parts(NamedTuple):
+    inband: bytes
+    buffers: list[Any]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _join_parts, tuple(self)
+
+
+def _join_parts(inband: bytes, parts: list[Any], *, writable: bool = False) -> Any:
+    buffers = [part.result() if hasattr(part, "result") else part for part in parts]
+    if writable:
+        copies = [_copy_of(memoryview(buffer)) for buffer in buffers]
+        return _WritableUnpickler(io.BytesIO(inband), buffers=copies).load()
+    return _loads(inband, buffers=buffers)
+
+
 def to_bytes(encoded: Encoded) -> bytes:
     """Return the blob as bytes; no copy where it has no buffers."""
     inband, buffers, _refs, _nbytes, codec = encoded
@@ -406,6 +429,8 @@ class _WritableUnpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str, /) -> Any:
         found = super().find_class(module, name)
+        if found is _join_parts:
+            return partial(found, writable=True)
         by_numpy = name == "_frombuffer" and module.startswith("numpy.")
         if by_numpy or found is arrays.array:
             return lambda *arguments: _writable(found(*arguments))

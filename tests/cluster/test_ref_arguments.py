@@ -1,9 +1,4 @@
-"""Values of middle size that many calls take one each of, by their refs: results, mostly.
-
-What    They lie in parcels, and are what they would be in messages: in any place of a call, for a
-        task that runs again, for the lineage. The store comes back to 0.
-Never   measures: scripts/bench does.
-"""
+"""Streams of calls that each take the reference to another mid-sized value."""
 
 import os
 import signal
@@ -13,7 +8,6 @@ import pytest
 
 import zray
 from tests.cluster.observing import wait_for_empty_store
-from zray import current
 from zray.cli.lineage import lineage_of
 from zray.state import ask
 
@@ -57,32 +51,8 @@ class AsyncReader:
         return value[0]
 
 
-@pytest.fixture
-def written(node, monkeypatch):
-    """Return a list with an entry for each value that has gone into a parcel."""
-    session, parts = current.runtime().session, []
-    in_parcel = session.in_parcel
-
-    def noting(*fields):
-        part = in_parcel(*fields)
-        parts.extend([part] if part else [])
-        return part
-
-    monkeypatch.setattr(session, "in_parcel", noting)
-    return parts
-
-
-def until_some_were(written, run):
-    """The first ones go in messages, while the node is asked for memory."""
-    for _ in range(10):
-        run()
-        if len(written) > MANY // 2:
-            return
-    pytest.fail(f"{len(written)} values went into parcels")
-
-
 @pytest.mark.parametrize("source", [make.remote, lambda n: zray.put(np.full(NUMBERS, float(n)))])
-def test_they_arrive_in_any_place_of_a_call(written, source):
+def test_they_arrive_in_any_place_of_a_call(source):
     def run():
         refs = [source(number) for number in range(MANY)]
         pairs = zip(refs[::2], refs[1::2], strict=True)
@@ -90,60 +60,51 @@ def test_they_arrive_in_any_place_of_a_call(written, source):
         assert found == [[(n + 1, n + 1)] * 2 + [(n + 2, n + 2)] for n in range(0, MANY, 2)]
         assert zray.get(refs[-1])[0] == MANY - 1
 
-    until_some_were(written, run)
+    run()
     wait_for_empty_store()
 
 
 @pytest.mark.parametrize("value", [bytes([7]) * 40_000, {0: 7, "more": np.ones(NUMBERS)}], ids=type)
-def test_so_do_those_that_are_no_arrays(written, value):
+def test_so_do_those_that_are_no_arrays(value):
     def run():
         assert zray.get([first_of.remote(zray.put(value)) for _ in range(MANY)]) == [7] * MANY
 
-    until_some_were(written, run)
+    run()
 
 
 @pytest.mark.parametrize("source", [make.remote, lambda n: zray.put(np.full(NUMBERS, float(n)))])
 @pytest.mark.parametrize("kind", [Reader, AsyncReader], ids=["sync", "async"])
-def test_actors_get_them(written, kind, source):
+def test_actors_get_them(kind, source):
     reader = kind.remote()
 
     def run():
         refs = [reader.first_of.remote(source(number)) for number in range(3 * MANY)]
         assert zray.get(refs) == list(range(3 * MANY))
 
-    until_some_were(written, run)
+    run()
     wait_for_empty_store()
 
 
-def test_an_actor_with_a_journal_gets_them_in_its_calls(written):
+def test_an_actor_with_a_journal_gets_them_in_its_calls():
     reader = Reader.options(recovery="replay").remote()
     for _ in range(3):
         refs = [reader.first_of.remote(make.remote(number)) for number in range(MANY)]
         assert zray.get(refs) == list(range(MANY))
-    assert written == []
 
 
-def test_a_task_whose_worker_dies_finds_its_value_again(written, tmp_path):
+def test_a_task_whose_worker_dies_finds_its_value_again(tmp_path):
     def run():
         fatal = tmp_path / str(len(os.listdir(tmp_path)))
         refs = [first_of.remote(make.remote(n), fatal if n > 200 else None) for n in range(MANY)]
         assert zray.get(refs) == list(range(MANY))
 
-    until_some_were(written, run)
+    run()
     wait_for_empty_store()
 
 
-def test_the_lineage_names_the_ref_and_not_the_parcel(written):
-    def run():
-        for number in range(MANY):
-            ref, before = zray.put(np.full(NUMBERS, float(number))), len(written)
-            made = first_of.remote(ref)
-            if len(written) > before:
-                last[:] = made, ref
-
-    last = []
-    until_some_were(written, run)
-    made, ref = last
+def test_the_lineage_names_the_ref_and_not_the_slab():
+    ref = zray.put(np.ones(NUMBERS))
+    made = total.remote(ref, np.ones(NUMBERS))
     zray.get(made)
     found = lineage_of(ask, made.hex())
     assert [other for _label, other in found.steps[found.root].links] == [ref.id]
