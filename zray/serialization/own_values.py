@@ -9,16 +9,11 @@ Never   takes a value whose class pickles in a way of its own.
 
 from __future__ import annotations
 
-import copyreg
 import pickle
 from collections.abc import Callable
 from typing import Any
 
 from zray.protocol.pickles import FRAME, START, content
-
-from . import own_code
-from .numbered import VALUE
-from .reducers import custom_reducers
 
 PLAIN = frozenset((int, float, bool, str, bytes, type(None)))
 """Types whose values pickle alone takes, and takes whole."""
@@ -27,12 +22,8 @@ writers_of_refs: dict[type[Any], Callable[[Any, list[Any]], bytes]] = {}
 """Exact type -> what writes one, with nothing noted, and appends the references in it to the list.
 """
 
-_VALUE_OF = VALUE + b"C\x10"
 _TUPLES = {1: b"\x85.", 2: b"\x86.", 3: b"\x87."}
-_CONTAINERS = frozenset((list, tuple, dict))
 _REFS_MAX = 64
-_ITEMS_MAX = 8192
-"""More are no small pickle, and would be pickled twice."""
 _dumps = pickle.dumps
 
 
@@ -95,32 +86,6 @@ def _list_of_refs(value: list[Any], refs: list[Any]) -> bytes | None:
     return b"](%be" % b"".join([writers_of_refs[type(each)](each, refs) for each in value])
 
 
-def _holds_plain(value: Any) -> bool:
-    """Whether this is a list, a tuple or a dict of what is plain."""
-    kind = type(value)
-    if kind not in _CONTAINERS or len(value) > _ITEMS_MAX:
-        return False
-    return PLAIN.issuperset(map(type, (*value, *value.values()) if kind is dict else value))
-
-
-def _made(value: Any) -> bytes | None:
-    """Return what pickle reads to make a value, without a beginning and an end."""
-    kind = type(value)
-    if (
-        kind.__module__ != "__main__"
-        or kind in custom_reducers
-        or kind in copyreg.dispatch_table
-        or isinstance(value, type)
-    ):
-        return None
-    attributes = getattr(value, "__dict__", None)
-    if not attributes:
-        return None
-    for name, each in attributes.items():
-        if type(name) is not str or not (type(each) in PLAIN or _holds_plain(each)):
-            return None
-    named = own_code.named(kind)
-    if named is None or not named[1]:
-        return None
-    state = content(_dumps(attributes, 5))
-    return None if state is None else b"%b%b\x85R%bb" % (_VALUE_OF, named[0][0], state)
+def _made(_value: Any) -> bytes | None:
+    """Return None: the pickler in sending.py handles instances of classes of __main__."""
+    return None
