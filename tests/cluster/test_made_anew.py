@@ -108,3 +108,15 @@ def test_they_can_be_cancelled_while_they_run(node, tmp_path):
         zray.cancel(ref)
         with pytest.raises(TaskCancelledError):
             zray.get(ref, timeout=5)
+
+
+def test_each_sees_its_class_as_it_was_at_its_first_call(node):
+    class Config:
+        rate = 0
+
+    seen = []
+    for step, rate in enumerate((1, 1, 1, 2, 1, 2)):
+        Config.rate = rate
+        task = zray.remote(lambda step=step: Config.rate)
+        seen.append(zray.get(task.remote(), timeout=20))
+    assert seen == [1, 1, 1, 2, 1, 2]

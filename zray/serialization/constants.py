@@ -1,55 +1,38 @@
-"""What scripts have as global variables and attributes of classes, beside numbers and lists.
+"""The allow-list of immutable values that a cached class may refer to.
 
-What    For own_code.py, which has to see whether a class is what it was: values of libraries that
-        never change, small arrays as they are now, and functions that something is wrapped around.
-Never   imports a library: where the program has not, it has none of its values.
+This module imports no library: a program that has not imported one has none of its values.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from functools import lru_cache
 from typing import Any
 
-Snapshot = tuple[Any, ...]
-
-ARRAYS_BYTES_MAX = 64 * 1024
-"""Of one class: they are compared for each of its values, on either side."""
-_NEVER_CHANGE = (
-    *(("pathlib", "PurePath"), ("uuid", "UUID"), ("decimal", "Decimal"), ("fractions", "Fraction")),
-    *(("numpy", "number"), ("numpy", "bool_"), ("numpy", "dtype")),
-)
-
-wrappers: dict[type[Any], Callable[[Any], Any]] = {
-    type(lru_cache(len)): lambda cached: cached.__wrapped__
+_IMMUTABLE_TYPES = {
+    "builtins": ("str", "bytes", "complex", "range"),
+    "datetime": ("date", "timedelta"),
+    "decimal": ("Decimal",),
+    "fractions": ("Fraction",),
+    "logging": ("Logger",),  # A logger is pickled by its name.
+    "numpy": ("number", "bool_", "dtype", "ufunc"),
+    "pathlib": ("PurePath",),
+    "re": ("Pattern",),
+    "uuid": ("UUID",),
 }
-"""Exact type -> what returns the function in one; None where that is not all that may change."""
+
+wrappers: dict[type[Any], Callable[[Any], Any]] = {}
+"""Exact type -> callable that returns the wrapped function, or None if more than it may change."""
 
 
-def is_one(value: Any) -> bool:
-    """Whether this is a value of a library that never changes."""
+def is_immutable(value: Any) -> bool:
+    """Return whether the pickle of a value can never change."""
     kind = type(value)
-    for module, name in _NEVER_CHANGE:
-        base = getattr(sys.modules.get(module), name, None)
-        # Not of a class that the program has derived, and the fields of a dtype can be renamed.
-        if base is not None and issubclass(kind, base) and kind.__module__.startswith(module):
-            return name != "dtype" or value.base.names is None
+    # The type's own module selects the entry, so that a user's subclass never matches.
+    package = str(kind.__module__).partition(".")[0]
+    for name in _IMMUTABLE_TYPES.get(package, ()):
+        if issubclass(kind, getattr(sys.modules.get(package), name, ())):
+            if name == "dtype":  # The fields of a structured dtype can be renamed.
+                return value.base.names is None and not value.metadata
+            return name != "date" or getattr(value, "tzinfo", None) is None
     return False
-
-
-def snapshot_of(value: Any) -> Snapshot | None:
-    """Return what is equal as long as a small array is what it is now; None: it is none."""
-    array_type = getattr(sys.modules.get("numpy"), "ndarray", None)
-    if type(value) is not array_type or value.nbytes > ARRAYS_BYTES_MAX:
-        return None
-    dtype = value.dtype
-    if dtype.kind not in "biufcSU" or dtype.metadata:
-        return None
-    return dtype, value.shape, value.flags.writeable, value.tobytes()
-
-
-def wrapped_by(value: Any) -> Any:
-    """Return the function that is all that may change of a value; None: there is none."""
-    unwrap = wrappers.get(type(value))
-    return None if unwrap is None else unwrap(value)

@@ -13,7 +13,6 @@ import copyreg
 import io
 import itertools
 import pickle
-import sys
 from functools import lru_cache
 from types import FunctionType
 from typing import Any
@@ -21,8 +20,9 @@ from typing import Any
 from zray.errors import SerializationError
 from zray.exception_fields import Fields, blank, fields_of, fill, link, new_arguments
 
-from . import collector, own_code
+from . import class_cache, collector
 from .reducers import by_value_pickler, custom_reducers
+from .snapshots import NotCacheableError, is_by_reference
 
 _ATOMS = frozenset((int, str, float, bool, bytes, type(None)))
 _PLAIN = frozenset((ValueError, TypeError, KeyError, IndexError, RuntimeError, ZeroDivisionError))
@@ -52,7 +52,7 @@ def dump_exception(error: BaseException) -> bytes:
 
 
 def _dump_simple(error: BaseException) -> bytes | None:
-    """Pickle an exception that holds atoms only; None: it is none."""
+    """Pickle an exception with the C pickler; return None if it needs the plans."""
     cls = type(error)
     if (
         cls.__module__ == "zray.errors"
@@ -62,65 +62,42 @@ def _dump_simple(error: BaseException) -> bytes | None:
         return None
     args, members, attributes = fields_of(error)
     held = (*args, *members.values(), *attributes.values())
-    try:
-        made = own_code.with_code(cls) if cls.__module__ == "__main__" else None
-        blank(cls, ())
-    except Exception:
-        return None  # It may be an ancestor's that arrives: the plans find out which.
-    if made is None and not _goes_by_name(cls):
-        return None
-    named: Any = cls if made is None else _Reduced(made)
-    whole = _Reduced((_filled, (named, args, members, attributes)))
-    if _ATOMS.issuperset(map(type, held)):
-        return pickle.dumps(whole, 5)
-    return _dump_fields(whole)
-
-
-def _dump_fields(value: Any) -> bytes | None:
-    """Pickle what holds data whose classes travel by name, or with their code; None: it does not.
-
-    It is read back at once, as the plans do with each field.
-    """
     file = io.BytesIO()
+    pickler = _FieldPickler(file)
     collected = collector.start()
     try:
-        _FieldPickler(file, 5).dump(value)
-        data = file.getvalue()
-        pickle.loads(data)
+        blank(cls, ())
+        pickler.dump(_Reduced((_filled, (cls, args, members, attributes))))
+        if pickler.definitions.is_shared_with(pickler):
+            return None
+        if not _ATOMS.issuperset(map(type, held)):
+            pickle.loads(file.getvalue())  # The plans, too, read each field back.
     except Exception:
-        return None  # The plans find out which field it is.
+        return None  # The plans find out which field or class is at fault.
     finally:
         refs = collector.stop(collected)
-    return None if refs else data
+    return None if refs else file.getvalue()
 
 
 class _FieldPickler(pickle.Pickler):
-    """Pickles in C. Raises where a value has to be looked at by itself."""
+    """Pickles in C, with class definitions inline. Raises if a value needs the plans."""
+
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file, 5)
+        self.definitions = class_cache.Definitions()
 
     def reducer_override(self, value: Any) -> Any:
         cls = type(value)
-        if value is _filled or value is own_code.class_of:
-            return NotImplemented
-        if getattr(value, "__module__", None) == "__main__":
-            made = own_code.with_code(value) if isinstance(value, type) else None
-            if made is not None:
-                return made
-            if cls.__module__ == "__main__" and own_code.has_plain_values(cls):
+        if isinstance(value, (type, FunctionType)):
+            if is_by_reference(value):
                 return NotImplemented
-        elif isinstance(value, (type, FunctionType)):
-            if _goes_by_name(value):
-                return NotImplemented
-        elif not isinstance(value, BaseException) and cls not in custom_reducers:
-            return NotImplemented
-        raise SerializationError(f"a {cls.__name__} is left to the plans")
-
-
-def _goes_by_name(cls: type[Any] | FunctionType) -> bool:
-    """Whether readers import this, and nobody has asked cloudpickle to send its module."""
-    cloudpickle = sys.modules.get("cloudpickle")
-    return own_code.is_by_name(cls) and not (
-        cloudpickle is not None and cloudpickle.list_registry_pickle_by_value()
-    )
+            if isinstance(value, type):
+                return self.definitions.reduce(value, inline=True)
+        elif isinstance(value, BaseException) or cls in custom_reducers:
+            raise NotCacheableError
+        elif getattr(value, "__module__", None) != "__main__" or not _has_own_way(cls):
+            return NotImplemented  # A reduction of its own could be a name in __main__.
+        raise NotCacheableError
 
 
 class _Reduced:
@@ -307,7 +284,7 @@ def _pickler_class() -> Any:
     return ExceptionPickler
 
 
-def _has_own_way(cls: type[BaseException]) -> bool:
+def _has_own_way(cls: type[Any]) -> bool:
     """Whether somebody has said how instances of a class are pickled."""
     return (
         cls in custom_reducers

@@ -25,11 +25,12 @@ FUNCTION_ID_BYTES = 16
 _ZRAY = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 
 
-def export(code: Any) -> tuple[bytes, bytes, list[Any]]:
+def export(code: Any, pickler: Any = None) -> tuple[bytes, bytes, list[Any]]:
     """Pickle a function or class, with what it captures.
 
     What is importable by name everywhere goes by name; the rest (__main__, lambdas, closures) by
     value, and global variables it uses with it, as they are now.
+    `pickler` replaces the default pickler.
 
     Returns:
         Its 16-byte id (blake2b of the bytes), the bytes, and the ObjectRefs it captures: the
@@ -38,9 +39,10 @@ def export(code: Any) -> tuple[bytes, bytes, list[Any]]:
     Raises:
         SerializationError: it captures something that cannot be pickled, or is over 100 MiB.
     """
+    pickler = pickler or reducers.by_value_pickler(persistent=True)
     collected = collector.start()
     try:
-        data = reducers.dump_by_value(import_folders.with_new(code))
+        data = reducers.dump_by_value(import_folders.with_new(code), None, pickler)
     except NotInitializedError:
         raise  # It captures a reference of a session that has ended.
     except Exception as error:

@@ -1,10 +1,9 @@
-"""Picklers for types that plain pickle does badly or not at all.
+"""Reducers for types that plain pickle handles badly or not at all, and zray's cloudpickle.
 
-What    register_serializer's table and the reducers of torch tensors, Arrow tables and the state
-        of web applications, kept in a private table: the user's own pickle and copy modules see
-        none of it. The pickler by value (cloudpickle) that reads the table; sending.py has those
-        for values on their way.
-Never   imports torch, pyarrow or starlette, and numpy or cloudpickle only when a value needs them.
+The table of register_serializer() also holds the reducers of torch tensors, Arrow tables and the
+state of web applications. It is private, so the user's own pickle and copy modules are unaffected.
+This module imports cloudpickle only when a value needs it, and no other library before the program
+has imported it.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Any, ClassVar
 
-from . import names_of_main, own_classes, sources
+from . import class_state, names_of_main, sentinels, sources, tensors
 from .definitions import REDUCERS
 
 Reducer = Callable[[Any], Any]
@@ -76,17 +75,22 @@ def dump_by_value(value: Any, keep: BufferCallback | None = None, pickler: Any =
     Args:
         value: what to pickle.
         keep: takes large buffers.
-        pickler: its class, where it is a special one.
+        pickler: creates the pickler, if by_value_pickler() is not to be used.
     """
+    learn_tensors()
     _learn_state()  # Without it such a value can't be read; one of another kind is only larger.
     file = io.BytesIO()
     (pickler or by_value_pickler())(file, protocol=5, buffer_callback=keep).dump(value)
     return file.getvalue()
 
 
-@lru_cache(maxsize=1)
-def by_value_pickler() -> Any:
-    """Return the class of cloudpickle's picklers that know the table; imports cloudpickle."""
+@lru_cache(maxsize=2)
+def by_value_pickler(*, persistent: bool = False) -> Any:
+    """Return a subclass of cloudpickle's Pickler that uses the table.
+
+    Args:
+        persistent: the pickle is a remote function or an actor class, whose globals persist.
+    """
     import cloudpickle
 
     base: Any = cloudpickle.Pickler
@@ -107,11 +111,20 @@ def by_value_pickler() -> Any:
             table,
         )
 
+        def __init__(self, *arguments: Any, **options: Any) -> None:
+            super().__init__(*arguments, **options)
+            self.sentinels: dict[int, Any] = {}
+
         def reducer_override(self, value: Any) -> Any:
-            found = super().reducer_override(value)
+            reduced = super().reducer_override(value)
+            if reduced is NotImplemented:
+                if self.sentinels and type(value) not in custom_reducers:
+                    return self.sentinels.get(id(value), reduced)
+                return reduced
             if isinstance(value, type):
-                return own_classes.leaves(value, found)
-            return _noted(value, found) if isinstance(value, FunctionType) else found
+                self.sentinels |= sentinels.reductions(value)
+                return class_state.amend_reduction(value, reduced, persistent=persistent)
+            return _noted(value, reduced) if isinstance(value, FunctionType) else reduced
 
     return ByValuePickler
 
@@ -139,7 +152,7 @@ def _rebuild_cached(function: Any, maxsize: int | None, typed: bool) -> Any:
 def _noted(function: FunctionType, reduced: Any) -> Any:
     """Return what cloudpickle has reduced a function to, so that __main__ has it when it comes."""
     is_found = function.__module__ == "__main__" and function.__qualname__.isidentifier()
-    if not is_found or type(reduced) is not tuple or len(reduced) <= own_classes.FILLS:
+    if not is_found or type(reduced) is not tuple or len(reduced) < class_state.REDUCTION_LEN:
         return reduced
     make, arguments, state, items, pairs, fill = reduced
     return make, arguments, (fill, state), items, pairs, _comes
@@ -154,18 +167,23 @@ def _comes(function: FunctionType, state: tuple[Any, Any]) -> None:
 def learn_reducers(inband: bytes) -> bool:
     """Install the reducers for what this pickle contains; True where one was not there before.
 
-    Done after the first tensor or table was met, so that programs without them pay nothing.
+    Done after the first table was met, so that programs without tables pay nothing.
     """
     learned = False
-    torch = sys.modules.get("torch")
-    if torch is not None and b"torch._utils" in inband and torch.Tensor not in custom_reducers:
-        custom_reducers[torch.Tensor] = _reduce_tensor
-        learned = True
     arrow = sys.modules.get("pyarrow")
     if arrow is not None and b"pyarrow.lib" in inband and arrow.Table not in custom_reducers:
         custom_reducers[arrow.Table] = custom_reducers[arrow.RecordBatch] = _reduce_table
         learned = True
     return (b"starlette.datastructures" in inband and _learn_state()) or learned
+
+
+def learn_tensors() -> bool:
+    """Install the reducer of tensors if torch is imported; return whether it was missing."""
+    kind = getattr(sys.modules.get("torch"), "Tensor", None)
+    if kind is None or kind in custom_reducers:
+        return False
+    custom_reducers[kind] = tensors.reduce_tensor
+    return True
 
 
 def _learn_state() -> bool:
@@ -202,30 +220,8 @@ def _rebuild_table(buffer: Any, is_batch: bool) -> Any:
     return reader.read_next_batch() if is_batch else reader.read_all()
 
 
-def _reduce_tensor(tensor: Any) -> Any:
-    """A dense CPU tensor as (dtype, shape, bytes); any other as torch itself does it."""
-    torch: Any = sys.modules["torch"]
-    dense = tensor.layout == torch.strided and not tensor.is_quantized
-    lazy = tensor.is_conj() or tensor.is_neg()
-    laden = not tensor.is_leaf or tensor.__dict__ or tensor._backward_hooks
-    if tensor.device.type != "cpu" or not dense or lazy or laden:
-        return tensor.__reduce_ex__(5)
-    # Through uint8: numpy has no bfloat16.
-    flat = tensor.detach().contiguous().reshape(-1).view(torch.uint8).numpy()
-    name = str(tensor.dtype).removeprefix("torch.")
-    buffer = pickle.PickleBuffer(flat)
-    return _rebuild_tensor, (buffer, name, tuple(tensor.shape), tensor.requires_grad)
-
-
-def _rebuild_tensor(buffer: Any, dtype: str, shape: tuple[int, ...], requires_grad: bool) -> Any:
-    """A tensor over the buffer, which is the reader's own to write to.
-
-    A locked one is copied: torch knows no read-only tensors, and writes through to the memory.
-    """
-    import numpy as np
-    import torch  # type: ignore[import-not-found,unused-ignore]
-
-    array = np.frombuffer(buffer, np.uint8)
-    flat = torch.from_numpy(array if array.flags.writeable else array.copy())
-    tensor = flat.view(getattr(torch, dtype)).reshape(shape)
-    return tensor.requires_grad_() if requires_grad else tensor
+def _rebuild_tensor(  # pyright: ignore[reportUnusedFunction]
+    buffer: Any, dtype: str, shape: tuple[int, ...], requires_grad: bool
+) -> Any:
+    """Read a contiguous tensor from a pickle that an earlier release has stored."""
+    return tensors.rebuild_tensor(buffer, (dtype, shape, None, requires_grad))

@@ -1,27 +1,28 @@
-"""Picklers that have the code of the program's own classes sent ahead, once.
+"""Pickles arguments and results.
 
-What    dump_sending() pickles by reference, in C. What takes other code along goes by value, with
-        dump_sending_by_value().
-Never   imports cloudpickle before a value needs it.
+dump_sending() uses the C pickler, and names by-value classes and the code of by-value functions by
+their digests (class_cache.py, closures.py). It returns None if it cannot prove that the receiver
+will get what cloudpickle would give. dump_sending_by_value() then pickles the whole value with
+cloudpickle. The two never mix, so the objects in one value keep their identities.
 """
 
 from __future__ import annotations
 
 import copyreg
 import pickle
-from functools import lru_cache
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import Any
 
-from . import arrays, made_anew, own_code
+from . import arrays, class_cache, closures
 from .reducers import (
     BufferCallback,
-    by_value_pickler,
     custom_reducers,
     dump_by_value,
     learn_reducers,
+    learn_tensors,
     reducers_of_refs,
 )
+from .snapshots import NotCacheableError, is_by_reference
 
 INBAND_BUFFER_BYTES_MAX = 4096
 """Buffers below this are copied into the pickle: a buffer of its own costs 1 us on each side."""
@@ -29,9 +30,12 @@ INBAND_BUFFER_BYTES_MAX = 4096
 Sent = tuple[bytes, tuple[memoryview, ...], tuple[Any, ...]]
 """A pickle, the buffers that stay outside of it, and the references in it."""
 
-
-class _GoesByValueError(Exception):
-    """There is code in it that can't be sent ahead."""
+_LOADERS = frozenset(
+    (
+        *(class_cache.load_class, class_cache.included_class),
+        *(closures.make_function, closures.set_function_state),
+    )
+)
 
 
 class Output:
@@ -57,69 +61,70 @@ class Output:
 
 
 class _SendingPickler(pickle.Pickler):
-    """Pickles in C, notes references, and has the code of the program's classes sent ahead."""
+    """Pickles in C, collects ObjectRefs, and names by-value code by its digest."""
 
     def __init__(self) -> None:
         self.output = Output()
         super().__init__(self.output, 5, buffer_callback=self.output.keep)
         self.refs: list[Any] = []
-        self.classes: dict[type[Any], own_code.Named | None] = {}
-        """Those of the program that were met in this value: each is looked at once."""
+        self.definitions = class_cache.Definitions()
+        self.function_ids: list[int] = []
+        self.namespaces: dict[int, dict[str, Any]] = {}
+        """By the id of a function's globals: the dict that stands for them in the pickle."""
         self.may_name_main = False
-        """Whether something was pickled in its own way, which may be by name."""
+        """Whether an object has reduced itself, which it may do to a name in __main__."""
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
         if kind is FunctionType:
-            if value.__module__ == "__main__":
-                named = own_code.function_by_hash(value) or made_anew.one_by_hash(value)
-            elif "<" in value.__qualname__:
-                named = made_anew.one_by_hash(value)
-            else:
+            if value in _LOADERS or is_by_reference(value):
                 return NotImplemented
-            if named is None:
-                raise _GoesByValueError
-            return named
+            self.function_ids.append(id(value))
+            namespace = self.namespaces.setdefault(id(value.__globals__), {})
+            return closures.reduce_function(value, namespace)
         if kind in custom_reducers:
             return custom_reducers[kind](value)
         if kind in arrays.reducers:
             return arrays.reducers[kind](value) or NotImplemented
         if kind in reducers_of_refs:
             return reducers_of_refs[kind](value, self.refs)
-        is_class = isinstance(value, type)
-        cls = value if is_class else kind
-        is_own = cls.__module__ == "__main__" or "<locals>" in cls.__qualname__
-        if is_own and (is_class or kind not in copyreg.dispatch_table):
-            if cls not in self.classes:
-                self.classes[cls] = own_code.named(cls)
-            known = self.classes[cls]
-            if known is not None and is_class:
-                return own_code.class_of, known[0]
-            if known is not None and known[1]:
-                return own_code.value_of, known[0], value.__dict__ or None
-            if is_class:
-                raise _GoesByValueError
-        if not is_class:
-            self.may_name_main = True
+        if issubclass(kind, type):
+            return NotImplemented if is_by_reference(value) else self.definitions.reduce(value)
+        # pickle looks a method up by its name, and cloudpickle sends the function itself.
+        if kind is MethodType and getattr(value.__self__, value.__name__, None) != value:
+            raise NotCacheableError
+        module = kind.__module__
+        if module == "__main__" and kind not in copyreg.dispatch_table:
+            reduced = value.__reduce_ex__(5)
+            if isinstance(reduced, str):
+                raise NotCacheableError  # The receiver has another __main__.
+            return reduced
+        if module == "torch" and learn_tensors():
+            return self.reducer_override(value)
+        self.may_name_main = True
         return NotImplemented
 
 
 _idle: list[_SendingPickler] = []
-"""To make a pickler takes longer than to pickle a small value. Who takes one has it for itself."""
+"""Creating a pickler costs more than pickling a small value, so finished picklers are reused."""
 _REUSED_BYTES_MAX = 4096
-"""One that has written more, beside arrays, may keep a large table of what it has met."""
+"""A pickler that has written more than this, arrays apart, may keep a large memo table."""
 
 
 def dump_sending(value: Any) -> Sent | None:
-    """Pickle a value with classes of __main__, whose code travels once; None: that can't be."""
+    """Pickle a value with the C pickler; return None if the value needs cloudpickle."""
     try:
         pickler = _idle.pop()
     except IndexError:
         pickler = _SendingPickler()
     try:
         pickler.dump(value)
-    except _GoesByValueError:
+    except NotCacheableError:
         return None
+    if pickler.definitions:
+        if pickler.definitions.is_shared_with(pickler, pickler.function_ids):
+            return None
+        pickler.definitions.clear()
     output = pickler.output
     parts = output.parts
     inband = parts[0] if len(parts) == 1 else b"".join(parts)
@@ -132,37 +137,17 @@ def dump_sending(value: Any) -> Sent | None:
         sent = inband, tuple(output.buffers), tuple(pickler.refs)
         output.buffers, pickler.refs = [], []
     if len(inband) - output.copied_bytes <= _REUSED_BYTES_MAX:
-        # It must not keep anything alive, nor be taken by whoever runs as what it kept goes.
+        # Clearing may run finalizers that pickle, so the pickler becomes idle only afterwards.
         output.copied_bytes = 0
         parts.clear()
-        pickler.classes.clear()
+        if pickler.function_ids:
+            pickler.function_ids.clear()
+            pickler.namespaces.clear()
         pickler.clear_memo()
         _idle.append(pickler)
     return sent
 
 
 def dump_sending_by_value(value: Any, keep: BufferCallback) -> bytes:
-    """Pickle a value with the code that it needs, but for classes whose code can be sent ahead.
-
-    Args:
-        value: what to pickle.
-        keep: takes large buffers.
-    """
-    return dump_by_value(value, keep, _by_value_pickler())
-
-
-@lru_cache(maxsize=1)
-def _by_value_pickler() -> Any:
-    base: Any = by_value_pickler()
-
-    class SendingByValuePickler(base):  # type: ignore[misc]
-        """One that names the classes of the program by the hash of their code."""
-
-        def reducer_override(self, value: Any) -> Any:
-            if isinstance(value, type) and value.__module__ == "__main__":
-                named = own_code.by_hash(value)
-                if named is not None:
-                    return named
-            return super().reducer_override(value)
-
-    return SendingByValuePickler
+    """Pickle a value and all its by-value code with cloudpickle; `keep` takes large buffers."""
+    return dump_by_value(value, keep)

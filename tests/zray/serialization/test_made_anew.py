@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pickle
 import sys
-from types import ModuleType
+from collections.abc import Iterator
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
 
+from zray.serialization import sources
 from zray.serialization.functions import export, load
 from zray.serialization.made_anew import Families
 
@@ -53,6 +55,15 @@ def named(name):
 """
 
 
+@pytest.fixture(autouse=True)
+def session() -> Iterator[None]:
+    code: dict[bytes, bytes] = {}
+    runtime = SimpleNamespace(put_code=code.__setitem__, fetch_code=code.__getitem__)
+    sources.set_current(lambda: runtime)
+    yield
+    sources.set_current(lambda: None)
+
+
 @pytest.fixture
 def program() -> dict[str, Any]:
     namespace: dict[str, Any] = {"__name__": "__main__"}
@@ -89,15 +100,26 @@ def test_global_variables_are_what_they_were_when_the_function_was_sent(program)
         assert result(families, program["of_a_called_one"](), 10)[1] == 10 * scale
 
 
-def test_what_may_differ_unseen_goes_alone(program):
+def test_each_function_has_its_own_name_and_data(program):
     families = Families()
-    alone = [
-        *(program["counting"] for _ in range(3)),
-        *(program["of_a_list"] for _ in range(3)),
-        *((lambda: program["of_a_table"]([7])) for _ in range(3)),
-        *((lambda name=name: program["named"](name)) for name in "abc"),
-    ]
-    assert [families.find(make()) for make in alone] == [None] * len(alone)
+    assert [result(families, program["named"](name), 0)[1] for name in "abc"] == list("abc")
+    for item in range(3):
+        program["TABLE"][0] = item
+        assert result(families, program["of_a_list"](), 0)[1] == item
+        assert result(families, program["of_a_table"]([item]), 0)[1] == item
+
+
+def test_the_state_of_one_function_persists_between_its_calls(program):
+    families = Families()
+    families.find(program["counting"]())
+    family, values = families.find(program["counting"]())
+    first = family.function(*values, 0)
+    assert family.function(*values, 0) == first + 1
+
+
+def test_a_function_that_captures_much_is_exported(program):
+    families = Families()
+    assert [families.find(program["of_a_table"](bytes(5000))) for _ in range(3)] == [None] * 3
 
 
 def test_one_that_readers_import_stands_for_no_other(monkeypatch):
@@ -112,14 +134,6 @@ def test_one_that_readers_import_stands_for_no_other(monkeypatch):
     assert found[1] is not None
     assert found[1][0].function is made[1]
     assert found[2] is None
-
-
-def test_what_changes_each_time_is_not_looked_at_for_ever(program):
-    families, found = Families(), None
-    for scale in range(40):
-        program["SCALE"] = scale
-        found = families.find(program["of_a_called_one"]())
-    assert found is None
 
 
 def test_equal_code_of_another_program_is_not_taken_for_it(program):

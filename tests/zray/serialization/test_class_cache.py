@@ -1,8 +1,4 @@
-"""Classes of the program travel once, by the hash of their code; what has changed is sent anew.
-
-What    blob.encode() with a runtime that keeps code in a dict; a reader in a process of its own.
-Never   starts a node.
-"""
+"""By-value classes and functions are sent once, and arrive as cloudpickle would deliver them."""
 
 from __future__ import annotations
 
@@ -22,7 +18,7 @@ import pytest
 
 import zray
 from zray.errors import SerializationError
-from zray.serialization import blob, made_anew, own_code, sources
+from zray.serialization import blob, class_cache, sources
 from zray.serialization.exception_pickler import dump_exception
 
 PROGRAM = """
@@ -196,11 +192,7 @@ class Keeper:
 
 
 @pytest.fixture
-def keeper(monkeypatch: pytest.MonkeyPatch) -> Iterator[Keeper]:
-    # Functions of another test's program have the same code.
-    monkeypatch.setattr(own_code, "_sent", {})
-    monkeypatch.setattr(own_code, "_by_value", set())
-    monkeypatch.setattr(made_anew, "_passed", made_anew.Families())
+def keeper() -> Iterator[Keeper]:
     made = Keeper()
     sources.set_current(lambda: made)
     yield made
@@ -289,7 +281,7 @@ def test_what_may_change_unseen_goes_by_value(keeper: Keeper, program: dict[str,
     program["WithList"].items = [bytearray(b"1")]
     data = sent(program["WithList"]())
     assert not keeper.code
-    assert b"class_of" not in data
+    assert b"_make_skeleton_class" in data
 
 
 def test_a_change_within_a_list_a_dict_or_an_object_is_seen(
@@ -312,7 +304,7 @@ def test_a_change_within_a_list_a_dict_or_an_object_is_seen(
     ):
         change()
         objects += [sent(with_settings())]
-    assert len(keeper.code) == 4 + 3
+    assert len(keeper.code) == 4, "a class that refers to an instance is not cached"
     expression = "(len(value.items), len(value.table['sizes']), len(value.table))"
     expected = [(1, 1, 1), (2, 1, 1), (2, 2, 1), (2, 2, 2)]
     assert read_elsewhere(lists[::2], keeper, expression) == f"{expected}\n"
@@ -360,7 +352,7 @@ def test_what_a_cached_or_remote_function_of_a_class_uses_is_seen(
     for scale in (2, 2, 3):
         program["SCALE"] = scale
         data.append(sent(program["WithList"]()))
-    assert len(keeper.code) == 2
+    assert len(keeper.code) == (2 if wrap is zray.remote else 0)
     assert read_elsewhere(data, keeper, "value.items[0].__wrapped__(1)") == "[2, 2, 3]\n"
 
 
@@ -440,7 +432,7 @@ def test_what_others_changed_of_a_class_stays_with_them(
     program["Point"].STEP = 5
     changed = sent(point)  # As a worker would that has changed it.
     program["Point"].STEP = 1
-    own_code._made.clear()
+    class_cache._sent_by_digest.clear()
     assert type(blob.decode(changed)) is program["Point"]
     assert read_elsewhere([sent(point), first], keeper, "value.STEP") == "[1, 1]\n"
 
@@ -449,8 +441,8 @@ def test_the_code_of_a_function_is_sent_once(keeper: Keeper, program: dict[str, 
     source = "lambda x: call_scale(x) + Point(x).scaled()"
     function = eval(f"lambda: {source}", program)
     data = [sent(function()), sent([function()])]  # Two functions of one code.
-    assert sum(b"call_scale" in each for each in keeper.code.values()) == 1
-    assert all(len(each) < 200 for each in data)
+    assert len(keeper.code) == 4, "three functions and a class"
+    assert all(len(each) < 300 for each in data)
     assert read_elsewhere(data[:1] * 2, keeper, "value(2)") == "[9, 9]\n"
     program["SCALE"] = 3
     data.append(sent(function()))
@@ -461,11 +453,10 @@ def test_the_code_of_a_function_is_sent_once(keeper: Keeper, program: dict[str, 
     ("make", "expected"),
     [("count_up", 2), ("read_table", 1), ("counter()", 1), ("numbered", 1)],
 )
-def test_functions_that_could_change_go_by_value(
+def test_a_function_is_new_at_each_load(
     keeper: Keeper, program: dict[str, Any], make: str, expected: int
 ) -> None:
     data = [sent(eval(make, program)) for _ in range(2)]
-    assert not keeper.code
     call = "value()" if make == "counter()" else "value(2)"
     assert read_elsewhere(data, keeper, call) == f"[{expected}, {expected}]\n"
 
@@ -513,7 +504,7 @@ def test_a_function_keeps_the_text_that_it_was_given_about_itself(
         assert blob.decode(sent(function)).__doc__ == f"Add {number}."
 
 
-def test_a_function_that_uses_the_variable_of_a_loop_leaves_its_code_twice(
+def test_a_function_that_uses_the_variable_of_a_loop_leaves_its_code_once(
     keeper: Keeper, program: dict[str, Any]
 ) -> None:
     """The GCS keeps what it gets for ever, and workers would fetch it for each task."""
@@ -521,7 +512,7 @@ def test_a_function_that_uses_the_variable_of_a_loop_leaves_its_code_twice(
     for scale in range(6):
         program["SCALE"] = scale
         data.append(sent(program["scale"]))
-    assert len(keeper.code) == 2, "as it was at first, and without a value for the variable"
+    assert len(keeper.code) == 1
     assert read_elsewhere(data, keeper, "value(2)") == "[0, 2, 4, 6, 8, 10]\n"
     assert [blob.decode(each)(2) for each in data] == [0, 2, 4, 6, 8, 10], "also where it is from"
 
@@ -566,7 +557,9 @@ def test_classes_that_are_made_again_and_again_do_not_pile_up(
     import gc
     import weakref
 
-    monkeypatch.setattr(own_code, "_SENT_MAX", 3)
+    monkeypatch.setattr(class_cache, "_ENTRIES_MAX", 3)
+    for cache in ("_sent", "_sent_by_digest"):
+        monkeypatch.setattr(class_cache, cache, {})
     made = []
     for _ in range(6):  # As a notebook does whose cell is run again.
         variables: dict[str, Any] = {"__name__": "__main__"}

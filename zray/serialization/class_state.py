@@ -1,0 +1,91 @@
+"""Sets the attributes of a class that was pickled by value.
+
+cloudpickle keeps one class object per process for all versions of a class, and assigns its
+attributes at every load. zray differs from that in three ways:
+
+- A load never modifies a class in the process that defined it. Otherwise a returning instance would
+  revert the attributes of its class and detach the methods from the program's globals.
+- A load removes the attributes that the sender has deleted.
+- A load removes the attributes that a task has added, unless a remote function or an actor class
+  refers to the class: their globals persist in a worker.
+"""
+
+from __future__ import annotations
+
+from abc import ABCMeta
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from . import names_of_main
+
+REDUCTION_LEN = 6
+"""The length of a reduction with a state setter, which cloudpickle uses to pickle by value."""
+
+
+class _History:
+    """What this process knows of a class that it has sent or received."""
+
+    def __init__(self, *, is_local: bool, skeleton: Iterable[str] = ()) -> None:
+        self.is_local = is_local
+        self.is_persistent = False
+        self.skeleton = {*skeleton, "__slotnames__"}
+        """The attributes that Python and pickle add themselves."""
+        self.declared: set[str] = set()
+        """The attributes of all versions so far."""
+
+
+_histories: WeakKeyDictionary[type[Any], _History] = WeakKeyDictionary()
+
+
+def is_local(cls: type[Any]) -> bool:
+    """Return whether this process has defined and sent the class."""
+    history = _histories.get(cls)
+    return history is not None and history.is_local
+
+
+def has_only(cls: type[Any], attributes: Iterable[str]) -> bool:
+    """Return whether the class came from another process and has no other attributes than these."""
+    history = _histories[cls]
+    return not history.is_local and history.skeleton.union(attributes) >= vars(cls).keys()
+
+
+def amend_reduction(cls: type[Any], reduced: Any, *, persistent: bool) -> Any:
+    """Make cloudpickle's reduction of a class use set_class_state()."""
+    if type(reduced) is not tuple or len(reduced) < REDUCTION_LEN:
+        return reduced  # The class is pickled by reference.
+    make, arguments, (attributes, slots), items, pairs, setter = reduced
+    if arguments[0] is type(cls) and NamedTuple not in arguments[2] and "__slots__" in vars(cls):
+        # cloudpickle's skeleton has no slots. Its instances would return with a __dict__, for
+        # which the original class has no place.
+        arguments[3]["__slots__"] = vars(cls)["__slots__"]
+    attributes.pop("__slotnames__", None)  # This cache of pickle's would change the digest.
+    history = _histories.setdefault(cls, _History(is_local=True))
+    deleted = sorted(history.declared - attributes.keys())
+    if history.is_local:
+        history.declared.update(attributes)
+    state = attributes, slots, setter, deleted, persistent
+    return make, arguments, state, items, pairs, set_class_state
+
+
+def set_class_state(cls: type[Any], state: tuple[Any, ...]) -> None:
+    """Install one version of a class. Stored pickles name this function."""
+    attributes, slots, setter, deleted, persistent = state
+    history = _histories.get(cls)
+    if history is None:
+        history = _histories.setdefault(cls, _History(is_local=False, skeleton=vars(cls)))
+    if history.is_local:
+        return
+    history.is_persistent |= persistent
+    history.declared.update(attributes)
+    present = vars(cls).keys() - history.skeleton
+    stale = present.intersection(deleted)
+    # Another metaclass may depend on attributes that it has added itself.
+    if not history.is_persistent and type(cls) in (type, ABCMeta):
+        stale |= present - history.declared
+    for name in stale:
+        with suppress(AttributeError):  # Another thread has removed it first.
+            delattr(cls, name)
+    setter(cls, (attributes, slots))
+    names_of_main.note(cls)

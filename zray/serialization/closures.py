@@ -1,0 +1,131 @@
+"""Pickles a by-value function without its code.
+
+A function has an immutable part: its code object, its names and the modules that it uses. The
+sender stores that part in the GCS once, as a template. The globals, cells, defaults and attributes
+are part of the value's own pickle, and the receiver builds a new function at every load, as
+cloudpickle does. Nothing mutable is cached, so nothing can become stale.
+"""
+
+from __future__ import annotations
+
+import builtins
+import copyreg
+import sys
+from types import CellType, CodeType, FunctionType, ModuleType
+from typing import Any
+
+from zray.errors import SerializationError
+
+from . import class_cache, functions, names_of_main, sources
+from .snapshots import NotCacheableError, global_names, is_by_reference
+
+_MODULE_GLOBALS = ("__name__", "__package__", "__path__", "__file__")
+"""cloudpickle sends these globals with every function."""
+_VARIANTS_MAX = 16
+"""The GCS never deletes code, so one code object gets at most this many templates."""
+
+_sent: dict[int, tuple[CodeType, dict[Any, tuple[int, bytes, bytes]]]] = {}
+"""By the id of a code object, because code objects from different files may be equal."""
+_templates: dict[bytes, tuple[FunctionType, tuple[Any, ...]]] = {}
+sources.forget_with_session(_sent)
+
+
+def reduce_function(function: FunctionType, namespace: dict[str, Any]) -> tuple[Any, ...]:
+    """Return the reduction of a by-value function, or raise NotCacheableError.
+
+    Args:
+        function: the function.
+        namespace: an empty dict that stands for its globals. Functions that share their globals
+            get the same dict, and so they share them in the receiver too.
+    """
+    runtime = sources.current_runtime()
+    names = global_names(function.__code__)
+    if runtime is None or names is None:
+        raise NotCacheableError
+    source = function.__globals__
+    variables = {name: source[name] for name in names if name in source}
+    try:
+        cells = [cell.cell_contents for cell in function.__closure__ or ()]
+    except ValueError:
+        raise NotCacheableError from None  # A cell is still empty.
+    modules = {name: each for name, each in variables.items() if type(each) is ModuleType}
+    for name, module in modules.items():
+        if not is_by_reference(module):
+            raise NotCacheableError
+        del variables[name]
+    digest, data = _template(function, modules)
+    runtime.put_code(digest, data)
+    state = (
+        variables,
+        cells,
+        function.__defaults__,
+        function.__kwdefaults__,
+        function.__annotations__,
+        function.__dict__,
+    )
+    if not any(state):
+        return make_function, (digest, namespace)
+    # The function exists before its state is loaded, because the state may refer to it.
+    return make_function, (digest, namespace), state, None, None, set_function_state
+
+
+def _template(function: FunctionType, modules: dict[str, ModuleType]) -> tuple[bytes, bytes]:
+    """Return the digest and the pickle of the immutable part of a function."""
+    code, source = function.__code__, function.__globals__
+    labels = function.__name__, function.__qualname__, function.__module__, function.__doc__
+    if labels[3] is not None and type(labels[3]) is not str:
+        raise NotCacheableError
+    key = labels, source.get("__name__"), source.get("__file__"), *modules.items()
+    variants = _sent.get(id(code), (code, {}))[1]
+    known = variants.get(key)
+    # cloudpickle adds the imported submodules that the code names, so an import may change it.
+    if known is not None and known[0] == len(sys.modules):
+        return known[1:]
+    if known is None and len(variants) >= _VARIANTS_MAX:
+        raise NotCacheableError
+    namespace = {name: source[name] for name in _MODULE_GLOBALS if name in source} | modules
+    namespace["__builtins__"] = builtins.__dict__
+    template = FunctionType(code, namespace, None, None, _empty_cells(code))
+    template.__qualname__ = "<template>"  # A worker's __main__ must not answer with it.
+    try:
+        digest, data, _refs = functions.export((template, labels))
+    except SerializationError:
+        raise NotCacheableError from None
+    variants[key] = len(sys.modules), digest, data
+    class_cache.remember(_sent, id(code), (code, variants))
+    class_cache.remember(_templates, digest, (template, labels))
+    return digest, data
+
+
+def _empty_cells(code: CodeType) -> tuple[CellType, ...]:
+    return tuple([CellType() for _name in code.co_freevars])
+
+
+def make_function(digest: bytes, namespace: dict[str, Any]) -> FunctionType:
+    """Return a new function from a template. Stored pickles name this function."""
+    known = _templates.get(digest)
+    if known is None:
+        known = functions.load(class_cache.fetch(digest))
+        class_cache.remember(_templates, digest, known)
+    template, labels = known
+    namespace.update(template.__globals__)
+    code = template.__code__
+    function = FunctionType(code, namespace, None, None, _empty_cells(code))
+    function.__name__, function.__qualname__, function.__module__, function.__doc__ = labels
+    names_of_main.note(function)
+    return function
+
+
+def set_function_state(function: FunctionType, state: tuple[Any, ...]) -> None:
+    """Set the mutable part of a function. Stored pickles name this function."""
+    variables, cells, defaults, kwdefaults, annotations, attributes = state
+    function.__globals__.update(variables)
+    for cell, value in zip(function.__closure__ or (), cells, strict=True):
+        cell.cell_contents = value
+    function.__defaults__, function.__kwdefaults__ = defaults, kwdefaults
+    function.__annotations__ = annotations
+    function.__dict__.update(attributes)
+
+
+copyreg.add_extension(__name__, "make_function", 31242)
+copyreg.add_extension(__name__, "set_function_state", 31243)
