@@ -23,7 +23,7 @@ runtime = types.SimpleNamespace(fetch_code=code.__getitem__, put_code=code.__set
 sources.set_current(lambda: runtime)
 kept, results = [], []
 for data, expression in sequence:
-    variables = {"v": blob.decode(data), "kept": kept, "blob": blob}
+    variables = {"v": blob.decode(data), "kept": kept, "blob": blob, "code": code}
     results.append(eval(expression, variables))
 pickle.dump(results, sys.stdout.buffer)
 """
@@ -86,7 +86,7 @@ COUNTER = (
 
 # Each case has a program, a value, an expression, and the changes between two values.
 CASES: dict[str, tuple[str, ...]] = {
-    "flag set back": (method("return ON", "ON = True"), "C()", "v.f()", "ON = False", "ON = True"),
+    "flag set back": (method("return ON", "ON = True"), "C()", "v.f()", *["ON = not ON"] * 3),
     "equal values": (method("return repr(X)", "X = 1"), "C()", "v.f()", "X = True", "X = 1.0"),
     "late global": (method("return X"), "C()", "'X' in v.f.__globals__", "X = 1"),
     "key renamed": (method("return X", "X = {'a': 1}"), "C()", "v.f()", "X['b'] = X.pop('a')"),
@@ -124,7 +124,7 @@ CASES: dict[str, tuple[str, ...]] = {
         method("return X.a", "class S(str): pass\nX = S(); X.a = 1"),
         *("C()", "v.f()", "X.a = 2"),
     ),
-    "base through a sibling": (BASE, "next(order)()", "v.rate", "Base.rate = 2", "Base.rate = 1"),
+    "base through a sibling": (BASE, "next(order)()", "v.rate", *["Base.rate ^= 3"] * 3),
     "subclass hook": (
         "class B:\n    all = []\n    def __init_subclass__(c): B.all.append(c.__name__)\n"
         "class C(B): pass",
@@ -212,6 +212,14 @@ def test_a_cache_of_a_function_is_empty_for_each_task(code: dict[bytes, bytes]) 
     assert receive([(encode(program["C"]()), "v.f()")] * 2, code) == [(1, 0)] * 2
 
 
+def test_a_new_overload_of_a_function_arrives(code: dict[bytes, bytes]) -> None:
+    program = run(method("return g(1)", "g = functools.singledispatch(lambda x: 'any')"))
+    sequence = [(encode(program["C"]()), "v.f()")]
+    exec("g.register(int, lambda x: 'int')", program)
+    sequence += [(encode(program["C"]()), "v.f()"), (encode(program["g"]), "v(1)")]
+    assert receive(sequence, code) == ["any", "int", "int"]
+
+
 def test_an_attribute_that_a_task_adds_is_gone_for_the_next(code: dict[bytes, bytes]) -> None:
     program = run(method("type(self).rate += 1; return self.rate", "class B: rate = 1", "B"))
     assert receive([(encode(program["C"]()), "v.f()")] * 3, code) == [2] * 3
@@ -240,8 +248,7 @@ def test_an_old_remote_function_does_not_revert_later_arguments(code: dict[bytes
 
 def test_a_result_carries_what_its_task_wrote_to_the_class(code: dict[bytes, bytes]) -> None:
     data = encode(run(method("C.n += 1"))["C"]())
-    again = "blob.to_bytes(blob.encode(v)), sources.current_runtime().put_code.__self__"
-    again = again.replace("sources", "__import__('zray').serialization.sources")
+    again = "blob.to_bytes(blob.encode(v)), code"
     results = receive([(data, again), (data, f"v.f() or ({again})"), (data, again)], code)
     assert receive([(each, "v.n") for each, _code in results], results[-1][1]) == [0, 1, 0]
 
