@@ -15,7 +15,7 @@ import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from functools import cache
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Self, TypeVar
 
 from zray.errors import OptionError, OptionTypeError
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, OPTION_BYTES_MAX
@@ -348,6 +348,20 @@ class _Options:
             object.__setattr__(self, name, value)
 
 
+_Record = TypeVar("_Record", bound=type[_Options])
+
+
+def _loads_older_pickles(cls: _Record) -> _Record:
+    """Give a record a __setstate__ that fills in the defaults of fields added since a release.
+
+    The class body cannot define the method: on Python 3.11.2, dataclass(frozen=True, slots=True)
+    replaces it.
+    """
+    record: Any = cls
+    record.__setstate__ = _Options._unpickled
+    return cls
+
+
 @dataclass(frozen=True, slots=True)
 class _PlacedOptions(_Options):
     """What tasks and actors share: where they run."""
@@ -402,12 +416,12 @@ class _PlacedOptions(_Options):
             )
 
 
+@_loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class TaskOptions(_PlacedOptions):
     """Options of a remote function. `num_returns` None is 1, or "streaming" for a generator."""
 
     target: ClassVar[str] = "task"
-    __setstate__ = _Options._unpickled
 
     num_cpus: float | str
     num_gpus: float
@@ -463,6 +477,7 @@ class TaskOptions(_PlacedOptions):
         return dict((self.runtime_env or {}).get("env_vars", {}))
 
 
+@_loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class ActorOptions(_PlacedOptions):
     """Options of an actor class.
@@ -472,7 +487,6 @@ class ActorOptions(_PlacedOptions):
     """
 
     target: ClassVar[str] = "actor"
-    __setstate__ = _Options._unpickled
 
     num_cpus: float | str | None
     num_gpus: float
@@ -582,6 +596,7 @@ class ActorOptions(_PlacedOptions):
             )
 
 
+@_loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class MethodOptions(_Options):
     """Options of an actor's method, or of one call of it.
@@ -591,7 +606,6 @@ class MethodOptions(_Options):
     """
 
     target: ClassVar[str] = "method"
-    __setstate__ = _Options._unpickled
 
     name: str | None
     num_returns: NumReturns | None
