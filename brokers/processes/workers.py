@@ -51,6 +51,7 @@ class WorkerProcess:
         "killed",
         "label",
         "last_line",
+        "pending_signal",
         "pid",
         "pipes",
         "process",
@@ -74,6 +75,8 @@ class WorkerProcess:
         self.label = ""
         self.status: int | None = None
         self.killed = False
+        self.pending_signal = 0
+        """A signal that waits until the zygote has reported the pid; 0 for none."""
         self.region = region
         """Where it notes which calls of actors have begun."""
         self.refusal = ""
@@ -254,6 +257,8 @@ class Workers:
                 if worker.pid in self._early:
                     worker.status = self._early.pop(worker.pid)
                     self.exited.append(worker)
+                if worker.pending_signal:
+                    _signal(worker, worker.pending_signal)
         elif kind == messages.CHILD_EXITED:
             pid, status = message[3], message[4]
             worker = self.by_pid.pop(pid, None)
@@ -323,11 +328,8 @@ class Workers:
     def kill(self, process: bytes, signum: int = signal.SIGKILL) -> None:
         """Send a signal to a worker that is (perhaps) still alive."""
         worker = self.by_process.get(process)
-        if worker is not None and worker.pid and worker.status is None:
-            worker.killed = True
-            # The zygote reaps its children, and a pid it has not reaped is not reused.
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(worker.pid, signum)
+        if worker is not None:
+            _signal(worker, signum)
 
     def guard(self, process: bytes, slot: int, table: LeaseTable) -> None:
         """Have the zygote stop a worker while its slot of the table of leases is over."""
@@ -444,6 +446,18 @@ class Workers:
             self.zygote.wait()
             return False
         return True
+
+
+def _signal(worker: WorkerProcess, signum: int) -> None:
+    """Signal a worker now, or as soon as its pid is known."""
+    if not worker.pid:
+        # The worker's HELLO can overtake the zygote's FORKED, so it may already host an actor.
+        worker.pending_signal = signum
+    elif worker.status is None:
+        worker.killed = True
+        # The zygote reaps its children, and a pid it has not reaped is not reused.
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(worker.pid, signum)
 
 
 def _two_pipes(starting: int) -> tuple[tuple[int, int], tuple[int, int]]:
