@@ -551,7 +551,7 @@ class Recovery:
         if unknown:
             self._name([found[0] for found in unknown.values()])
             keys = self._workplace.values.bring(unknown)
-            self._inputs.update(zip([found[0] for found in unknown.values()], keys, strict=False))
+            self._inputs.update(zip(remote_ids(unknown), keys, strict=False))
 
     def answer_again(self, call: ActorCall) -> bool:
         """A caller asks for what a former life had told it, or was about to; False: none had."""

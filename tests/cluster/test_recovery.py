@@ -14,7 +14,7 @@ import pytest
 from numpy.random import rand
 
 import zray
-from tests.cluster.observing import keep_printed
+from tests.cluster.observing import ask, keep_printed
 from tests.waiting import wait_until
 from zray import current
 from zray.errors import ActorDiedError, OptionError, ReplayError, WorkerCrashedError
@@ -321,6 +321,24 @@ def test_a_class_that_reads_another_clock_is_caught_and_the_call_named(node, beh
     os.kill(pid, signal.SIGKILL)
     with pytest.raises(ReplayError, match=r"call 4, of Diary.write, has another outcome"):
         zray.get(diary.write.remote("never"), timeout=20)
+
+
+def test_a_checkpoint_releases_an_argument_that_was_passed_twice(node):
+    @zray.remote(recovery="replay", checkpoint_every=2)
+    class Counter:
+        def count(self, *arrays):
+            return len(arrays)
+
+    counter = Counter.remote()
+    twice, once = zray.put(np.ones(100_000)), zray.put(np.ones(100_000))
+    assert zray.get(counter.count.remote(twice, twice, once), timeout=20) == 3
+    del twice, once
+
+    def are_released():
+        zray.get(counter.count.remote(), timeout=20)
+        return not any(row["bytes"] for row in ask("objects"))
+
+    wait_until(are_released)
 
 
 def test_large_arguments_are_there_for_the_next_life(node):
