@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import Any
 
 from zray.protocol import messages
-from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
+from zray.protocol.ids import DEAD_INCARNATION, ActorId, NodeId, ProcessId, node_of
 from zray.records import define, frozen
 
 from ..capacity.placement import Where, read_where
@@ -561,6 +561,11 @@ class Dispatcher:
         del self.actors[actor.actor]
         self.writing.pop(actor.actor, None)
         details = actor.details
+        if details.get("keeps") and details["restarts"]:
+            # The owner pins the constructor's arguments for restarts. An idle owner reads only
+            # its control channel, and would not see the ACTOR_STATE that releases them.
+            lives = [[actor.actor, DEAD_INCARNATION]]
+            self.commands.tell(actor.owner, messages.LIVES_OVER, lives)
         if details["name"]:
             self.claiming.add(actor.actor)
         is_served = actor.is_served

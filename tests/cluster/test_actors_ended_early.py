@@ -227,6 +227,14 @@ def test_arguments_of_a_constructor_stay_as_long_as_it_may_restart():
     wait_for_empty_store()
 
 
+@isolation
+def test_a_dead_restartable_actor_releases_its_arguments_while_the_driver_is_idle(kind):
+    actor = kind.options(max_restarts=1).remote(np.ones(4 * MB, "u1"))
+    assert zray.get(actor.method.remote(), timeout=20) == 1
+    del actor
+    wait_until(lambda: not ask("objects"))
+
+
 def test_items_of_a_map_go_when_it_is_over():
     values = zray.get(
         zray.remote(lambda item: len(item)).map([[zray.put(np.ones(MB, "u1"))] for _ in range(8)])

@@ -17,6 +17,7 @@ from typing import Any
 
 from zray.protocol import messages, outcome
 from zray.protocol.ids import (
+    DEAD_INCARNATION,
     NODE_PREFIX_BYTES,
     TASK_NUMBER_MAX,
     ActorId,
@@ -61,7 +62,7 @@ class ActorCalls:
         self.cancelled: dict[int, bytes] = {}
         """Of calls that their workers were asked to end: what they come to if the worker dies."""
         self.keeping: set[ActorId] = set()
-        """Actors whose arguments are kept until they have started: somebody must read of it."""
+        """Actors whose pinned arguments an expected ACTOR_STATE releases; the inbox is read."""
         self.behind: set[ProcessId] = set()
         """Processes elsewhere that do not keep up: calls to them wait here until they do."""
         self.placeless: dict[ActorId, ActorRoute] = {}
@@ -424,6 +425,8 @@ class ActorCalls:
         route = self.routes.get(actor)
         if route is not None:
             route.over = max(route.over, incarnation)
+            if incarnation == DEAD_INCARNATION:
+                self.keeping.add(actor)  # The ACTOR_STATE in the inbox releases its arguments.
             if route.incarnation <= incarnation:
                 self._leave(route)
 
