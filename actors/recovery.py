@@ -34,6 +34,7 @@ from zray.protocol.packing import packb, packer
 from zray.refs import ObjectRef
 from zray.serialization import blob
 from zray.serialization.inspect import culprits
+from zray.session.references import Key
 from zray.store import past
 from zray.store.journal import (
     DIGESTS,
@@ -170,7 +171,7 @@ class Recovery:
         """Says what clocks say: the modules of the class ask for themselves, in each life anew."""
         self._held: list[Any] = []
         """References that the checkpoint needs."""
-        self._inputs: dict[bytes, Any] = {}
+        self._inputs: set[Key] = set()
         """Arguments in shared memory that the calls behind it need."""
         self._longest: dict[Any, float] = {}
         """How long a method has taken of late, at most."""
@@ -542,16 +543,26 @@ class Recovery:
 
     def _keep_inputs(self, arguments: bytes) -> None:
         """Hold what lies in shared memory until the journal does not need it."""
-        filled = outcome.arguments_parts(arguments)[1]
+        filled, key_of = outcome.arguments_parts(arguments)[1], self._references.key_of
         unknown = {
             position: found
             for position, found in filled.items()
-            if found[0] not in self._inputs and remote_ids({position: found})
+            if key_of(found[0]) not in self._inputs and remote_ids({position: found})
         }
         if unknown:
             self._name([found[0] for found in unknown.values()])
-            keys = self._workplace.values.bring(unknown)
-            self._inputs.update(zip(remote_ids(unknown), keys, strict=False))
+            self._inputs.update(self._workplace.values.bring(unknown))
+
+    def _release_inputs(self) -> None:
+        """Release the arguments that a checkpoint covers, except those still being fetched.
+
+        The node's reply to such a fetch names an extent that is valid only under this reference.
+        The queued call would take a new reference and could then read that stale extent.
+        """
+        located = self._references.located
+        released = [key for key in self._inputs if key not in located]
+        self._inputs.difference_update(released)
+        self._runtime.garbage.extend(released)
 
     def answer_again(self, call: ActorCall) -> bool:
         """A caller asks for what a former life had told it, or was about to; False: none had."""
@@ -636,8 +647,7 @@ class Recovery:
             self._journal.start_at(known.begin_at(begin, self._journal.start))
             self._cells = self._journal.cells
             self._held = list(encoded.refs)
-            self._runtime.garbage.extend(self._inputs.values())
-            self._inputs.clear()
+            self._release_inputs()
             self.written.clear()
             del self._digests[:]
             self._nbytes, self._busy_s = 0, 0.0

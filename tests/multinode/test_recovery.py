@@ -11,6 +11,7 @@ import signal
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import zray
@@ -61,6 +62,24 @@ def test_an_actor_survives_the_node_it_lived_on(cluster: Cluster, recovery: str)
         cluster.kill_node(host_of(cluster, log))
         assert zray.get(late, timeout=30) == list(range(500, 600))
         assert zray.get(log.all.remote(), timeout=20) == list(range(600))
+
+
+def test_a_checkpoint_does_not_give_queued_calls_each_others_arguments(cluster: Cluster) -> None:
+    """The journal fetches arguments of queued calls early, and a checkpoint released them."""
+
+    @zray.remote(num_cpus=0, recovery="replay", checkpoint_every=5, **THERE)
+    class Reader:
+        def first(self, array):
+            return int(array[0])
+
+    cluster.add_node(num_cpus=1, resources={"here": 1})
+    cluster.add_node(num_cpus=1, resources={"there": 1})
+    with zray.init(cluster.address):
+        make = zray.remote(resources={"here": 0.1})(lambda number: np.full(10_000, number))
+        reader = Reader.remote()
+        for _ in range(3):
+            refs = [reader.first.remote(make.remote(number)) for number in range(200)]
+            assert zray.get(refs, timeout=30) == list(range(200))
 
 
 def test_without_a_second_node_an_actor_waits_for_one_and_why_says_so(cluster: Cluster) -> None:
