@@ -1,0 +1,189 @@
+"""Runs one random program on the reference and on a cluster, and reports every difference."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from itertools import zip_longest
+from pathlib import Path
+
+import psutil
+
+from tests.differential.fill_store import fill_store
+from tests.leaks import command_of, open_descriptors
+from tests.waiting import wait_until
+from zray.state import ask
+from zray.testing import Cluster
+
+HERE = Path(__file__).parent
+TIMEOUT_S = 120
+"""The time limit of one script. A program takes about ten seconds on an idle machine."""
+_RETURN_S = 20
+_ZERO_WHEN_IDLE = ("store bytes", "spilled bytes", "objects")
+_OUTPUT_MAX = 4000
+
+
+@dataclass(frozen=True)
+class Case:
+    """One program: a seed, a cluster size, and the kinds of steps to run or to leave out."""
+
+    seed: int
+    nodes: int
+    only: tuple[str, ...] = ()
+    skip: tuple[str, ...] = ()
+
+    @property
+    def store_bytes(self):
+        """Odd seeds get a store that the program fills."""
+        return (24 if self.seed % 2 else 128) << 20
+
+    @property
+    def cpus(self):
+        return 1 + self.seed // 2 % 2
+
+    @property
+    def is_embedded(self):
+        """Some seeds start their node with init() instead of connecting to one."""
+        return self.nodes == 1 and self.seed % 5 == 3
+
+    @property
+    def command(self):
+        words = [f"python -m tests.differential --nodes {self.nodes} --seed {self.seed}"]
+        words += [f"--only {' '.join(self.only)}"] if self.only else []
+        words += [f"--skip {' '.join(self.skip)}"] if self.skip else []
+        return " ".join(words)
+
+
+def run(case):
+    """Return a report of what went wrong, or "" where the cluster behaved like the reference."""
+    expected, crash = _run_program(case, None)
+    if crash:
+        problems = [f"the reference run failed: {crash}"]
+    else:
+        problems = _run_on_zray(case, expected)
+    if not problems:
+        return ""
+    title = f"seed {case.seed} failed on {case.nodes} node(s)"
+    return "\n".join([title, *problems, f"repeat with: {case.command}"])
+
+
+def _run_on_zray(case, expected):
+    if case.is_embedded:
+        return _compare(case, "local", expected)  # The driver's leak check covers its node.
+    with (_standalone_node if case.nodes == 1 else _cluster)(case) as directories:
+        # A node opens some files and starts some processes on first use, and keeps them.
+        fill_store(directories[0], case.nodes, case.store_bytes)
+        wait_until(lambda: all(map(_is_idle, directories)), _RETURN_S, what="idle nodes")
+        baseline = {each: _usage(each) for each in directories}
+        return _compare(case, directories[0], expected) + _leaks(baseline)
+
+
+@contextmanager
+def _standalone_node(case):
+    """Start a node outside any cluster: it has fast paths that a cluster of one lacks."""
+    with tempfile.TemporaryDirectory() as directory:
+        command = [sys.executable, "-m", "zray.cli", "start", "--block", "--json"]
+        command += ["--dir", directory, "--num-cpus", str(case.cpus)]
+        command += ["--resources", '{"node0": 1}', "--object-store-memory", str(case.store_bytes)]
+        # The variable keeps the node from becoming the default of the user's other programs.
+        environment = {**os.environ, "XDG_RUNTIME_DIR": directory}
+        with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as node:
+            try:
+                assert node.stdout.readline(), "the node did not start"
+                yield [directory]
+            finally:
+                node.send_signal(signal.SIGINT)
+                node.communicate()
+
+
+@contextmanager
+def _cluster(case):
+    with Cluster() as cluster:
+        sizes = {"num_cpus": case.cpus, "object_store_memory": case.store_bytes}
+        for index in range(case.nodes):
+            cluster.add_node(resources={f"node{index}": 1}, **sizes)
+        # The head starts a standby GCS a little later, which must be part of the baseline.
+        children = psutil.Process(cluster.nodes[0].pid).children
+        wait_until(
+            lambda: sum("gcs" in command_of(child) for child in children()) == 2,
+            _RETURN_S,
+            what="the standby GCS",
+        )
+        yield [node.directory for node in cluster.nodes]
+
+
+def _compare(case, address, expected):
+    actual, crash = _run_program(case, address)
+    return [*differences(expected, actual), *([crash] if crash else [])]
+
+
+def _run_program(case, address):
+    """Return the observations of each finished step, and the report of a crash or ""."""
+    paths = [str(HERE.parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
+    with tempfile.NamedTemporaryFile("r") as trace, tempfile.TemporaryFile("w+") as output:
+        config = asdict(case) | {"store_bytes": case.store_bytes, "timeout_s": TIMEOUT_S}
+        config |= {"cpus": case.cpus, "address": address, "trace": trace.name}
+        status = subprocess.call(
+            [sys.executable, "-P", HERE / "program.py", json.dumps(config)],
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
+            stdout=output,
+            stderr=output,
+        )
+        steps = dict(map(json.loads, trace))
+        output.seek(0)
+        printed = output.read()[-_OUTPUT_MAX:]
+    last = next(reversed(steps), "the start")
+    crash = f"{last}: the program exited with status {status}\n{printed}" if status else ""
+    return {name: seen for name, seen in steps.items() if seen is not None}, crash
+
+
+def differences(expected, actual):
+    """Yield the first wrong observation of each step that finished."""
+    for name, observations in actual.items():
+        pairs = zip_longest(expected[name], observations, fillvalue=("the end", "nothing"))
+        wrong = [(index, *pair) for index, pair in enumerate(pairs) if pair[0] != pair[1]]
+        if wrong:
+            index, (label, wanted), (_label, seen) = wrong[0]
+            yield (
+                f"{name}: {len(wrong)} of {len(expected[name])} observations differ;"
+                f" the first is number {index} ({label})\n  expected {wanted}\n  actual   {seen}"
+            )
+
+
+def _is_idle(directory):
+    """Return whether the node has stopped the workers of all finished jobs."""
+    workers = ask("workers", address=directory)
+    return all(row["state"] == "IDLE" and not row["job"] for row in workers)
+
+
+def _usage(directory):
+    """Return the resources of a node that a finished program must have released."""
+    status = ask("status", address=directory)
+    pid = status["pid"]
+    return {
+        "store bytes": status["store"]["used_bytes"],
+        "spilled bytes": status["store"]["spill_bytes"],
+        "objects": status["object_counts"]["objects"],
+        "processes": len(psutil.Process(pid).children(recursive=True)),
+        **{f"descriptors of {name}": count for name, count in open_descriptors(pid).items()},
+    }
+
+
+def _leaks(baseline):
+    def excess():
+        return [
+            f"node {index} has {count} {name}; the baseline is {limit}"
+            for index, (directory, before) in enumerate(baseline.items())
+            for name, count in _usage(directory).items()
+            if count > (limit := 0 if name in _ZERO_WHEN_IDLE else before.get(name, 0))
+        ]
+
+    try:
+        wait_until(lambda: not excess(), _RETURN_S)
+    except AssertionError:
+        return excess()
+    return []

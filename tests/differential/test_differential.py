@@ -1,0 +1,39 @@
+"""Random programs with fixed seeds behave on zray as they do on the sequential reference."""
+
+import pytest
+
+from tests.differential import reference
+from tests.differential.runner import TIMEOUT_S, Case, differences, run
+from tests.differential.values import describe, mutate
+
+CASES = [Case(seed=0, nodes=1), Case(seed=1, nodes=1), Case(seed=3, nodes=1), Case(seed=1, nodes=3)]
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+# The program's own time limit must come first, because its report names the step.
+@pytest.mark.timeout(2 * TIMEOUT_S)
+@pytest.mark.parametrize("case", CASES, ids=lambda case: f"seed{case.seed}-nodes{case.nodes}")
+def test_a_random_program_matches_the_reference(case):
+    if report := run(case):
+        pytest.fail(report, pytrace=False)
+
+
+def test_the_reference_copies_arguments_and_results():
+    value = [bytearray(100_000), 0]
+    before = describe(value)
+    ref = reference.remote(lambda argument: argument).remote(value)
+    mutate(value)
+    mutate(reference.get(ref))
+    assert describe(value) != before == describe(reference.get(ref))
+
+
+def test_a_description_shows_aliasing():
+    part = [1]
+    assert describe([part, part]) != describe([[1], [1]])
+
+
+@pytest.mark.parametrize("seen", [[], [["call", "2"]], [["call", "1"], ["call", "1"]]])
+def test_a_missing_wrong_or_extra_observation_is_a_difference(seen):
+    (report,) = differences({"step 0": [["call", "1"]]}, {"step 0": seen})
+    assert report.startswith("step 0")
