@@ -390,11 +390,10 @@ def map_reused_input(step):
 
 def map_shared_parts(step):
     part = [step.value(step.rng.choice((64, 5 * KIB, 70 * KIB)), "array"), 0]
-    holder = np.empty(1, object)
-    holder[0] = part
-    for item in (part, {"part": part}, Box(part), holder):
-        items = [(index, item) for index in range(40)]
-        step.collect(type(item).__name__, step.task(read_then_write).map(items))
+    wrappers = (echo, Box, make_closure, lambda part: np.array([{"part": part}]))
+    for wrap in wrappers:
+        items = [wrap(part) for _ in range(40)]
+        step.collect(type(items[0]).__name__, step.task(read_then_write).map(items))
 
 
 def map_closures(step):

@@ -77,6 +77,8 @@ def mutate(value):
             value.reverse()
     elif hasattr(value, "write"):
         value.write()
+    elif callable(value):
+        mutate(value())
 
 
 def describe(value):
