@@ -28,6 +28,7 @@ from zlib import crc32
 from zray import errors
 from zray.client.runtime import Runtime
 from zray.protocol import outcome
+from zray.protocol.arguments import stored_inputs
 from zray.protocol.ids import JOB_VARIABLE, ObjectId, node_of, return_number
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb, packer
@@ -61,7 +62,6 @@ from .repeats import PLAIN, Repeats, Reply
 from .replay import ATOMS, WAITS, Replay, digest_of, made_now
 from .states import NUMPY_STREAMS
 from .unfinished import Unfinished
-from .values import remote_ids
 from .work import ActorCall, ActorStart
 from .workplace import Workplace
 
@@ -171,7 +171,7 @@ class Recovery:
         """Says what clocks say: the modules of the class ask for themselves, in each life anew."""
         self._held: list[Any] = []
         """References that the checkpoint needs."""
-        self._inputs: set[Key] = set()
+        self._inputs: dict[bytes, Key] = {}
         """Arguments in shared memory that the calls behind it need."""
         self._longest: dict[Any, float] = {}
         """How long a method has taken of late, at most."""
@@ -513,7 +513,7 @@ class Recovery:
         self._began = _now()
         if not self._is_state:
             rows = [(call.client, call.number, call.method, call.returns, call.arguments)]
-            if call.arguments[0] == outcome.ARGUMENTS:
+            if call.arguments[0] == outcome.RECORD:
                 self._keep_inputs(call.arguments)
             if self._items:
                 self._write_ahead(rows)
@@ -538,19 +538,14 @@ class Recovery:
                 break
             written.append(each)
             rows.append((each.client, each.number, each.method, each.returns, each.arguments))
-            if each.arguments[0] == outcome.ARGUMENTS:
+            if each.arguments[0] == outcome.RECORD:
                 self._keep_inputs(each.arguments)
 
     def _keep_inputs(self, arguments: bytes) -> None:
         """Hold what lies in shared memory until the journal does not need it."""
-        filled, key_of = outcome.arguments_parts(arguments)[1], self._references.key_of
-        unknown = {
-            position: found
-            for position, found in filled.items()
-            if key_of(found[0]) not in self._inputs and remote_ids({position: found})
-        }
+        unknown = [each for each in stored_inputs(arguments) if each not in self._inputs]
         if unknown:
-            self._name([found[0] for found in unknown.values()])
+            self._name(unknown)
             self._inputs.update(self._workplace.values.bring(unknown))
 
     def _release_inputs(self) -> None:
@@ -560,9 +555,8 @@ class Recovery:
         The queued call would take a new reference and could then read that stale extent.
         """
         located = self._references.located
-        released = [key for key in self._inputs if key not in located]
-        self._inputs.difference_update(released)
-        self._runtime.garbage.extend(released)
+        released = [object_id for object_id, key in self._inputs.items() if key not in located]
+        self._runtime.garbage.extend([self._inputs.pop(object_id) for object_id in released])
 
     def answer_again(self, call: ActorCall) -> bool:
         """A caller asks for what a former life had told it, or was about to; False: none had."""

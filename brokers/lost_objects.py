@@ -14,6 +14,7 @@ import msgpack
 
 from zray import errors
 from zray.protocol import outcome
+from zray.protocol.arguments import dependencies
 from zray.protocol.ids import (
     ObjectId,
     ProcessId,
@@ -128,9 +129,9 @@ def batch_of(task: ObjectId, work: Range) -> Batch:
 def _inputs(work: Range) -> list[tuple[ObjectId, ...]]:
     """Return what each task of a batch can't run without."""
     if work.mode & 1:
-        return outcome.inputs_of(work.payload, work.count)
+        return [dependencies(work.payload)] * work.count
     calls: list[bytes] = msgpack.unpackb(work.payload)
-    return [each for call in calls for each in outcome.inputs_of(call)]
+    return list(map(dependencies, calls))
 
 
 def made_by_lease(
@@ -149,7 +150,7 @@ def made_by_lease(
         or task_of(identity) in node.objects.reconstruction.origins
     ):
         return
-    first, retries = task_number_of(number_of(identity)), task_class.spec[4]
+    first, retries = task_number_of(number_of(identity)), task_class.spec.max_retries
     job = job_of(task_class.shape.env)
     row = [class_number, first, 1, 0, 1, 0, retries]
     work = Range(task_class, first, 1, 0, 1, 0, arguments, retries)
@@ -174,7 +175,7 @@ def run_again(node: NodeParts, command: RunAgain) -> None:
     _kind, _client, row, payload = msgpack.unpackb(packed)
     _class, _first, count, _low, _high, mode, _retries = row[:7]
     mode += 2 * command.returns
-    retries = task_class.spec[4]
+    retries = task_class.spec.max_retries
     work = Range(task_class, first, count, command.low, command.high, mode, payload, retries)
     work.record = batch.position
     if not node.scheduler.places.could_run(work.shape):

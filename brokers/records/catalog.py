@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,9 +20,10 @@ from typing import Any
 import msgpack
 
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
+from zray.protocol.arguments import references_in_row
 from zray.protocol.ids import object_id
 from zray.protocol.limits import EVENTS_BATCH_MAX, EVENTS_MAX, LINEAGE_BYTES_MAX
-from zray.protocol.taken_refs import refs_taken
+from zray.protocol.specs import ActorSpec
 
 from ..disk.engine import LmdbStore
 from ..disk.ledger import Ledger
@@ -180,10 +181,10 @@ class Catalog:
     # -- actors ----------------------------------------------------------------------------------
 
     def actor_created(
-        self, actor: bytes, class_id: bytes, job: str, details: dict[str, Any]
+        self, actor: bytes, class_id: bytes, job: str, details: ActorSpec
     ) -> bytes | None:
         """Record an actor of a job (in hex); returns who has its name already, else None."""
-        record = {
+        record: dict[str, Any] = {
             "actor_id": actor,
             "class_id": class_id,
             "job_id": bytes.fromhex(job),
@@ -335,7 +336,7 @@ class Catalog:
 
     # -- lineage and events ------------------------------------------------------------------------
 
-    def class_declared(self, job: str, client: bytes, number: int, spec: list[Any]) -> None:
+    def class_declared(self, job: str, client: bytes, number: int, spec: Sequence[Any]) -> None:
         """Append what a client calls by a number: its batches after it say no more than that."""
         self._remember(job, [msgpack.packb(("class", client, number, spec))])
 
@@ -365,7 +366,9 @@ class Catalog:
         records: list[bytes] = []
         for row, payload in zip(rows, payloads, strict=True):
             if is_alone and len(payload) >= _LONG_ARGUMENTS_BYTES * row[2]:
-                records.append(msgpack.packb(("took", client, row, refs_taken(row, payload))))
+                records.append(
+                    msgpack.packb(("took", client, row, references_in_row(row, payload)))
+                )
             else:
                 records.append(msgpack.packb(("tasks", client, row, payload)))
         return self._remember(job, records)

@@ -18,7 +18,8 @@ from hypothesis.stateful import (
     rule,
 )
 
-from zray.brokers.objects.allocator import PAGE_BYTES, Allocator, Extent
+from zray.brokers.objects.allocator import Allocator, Extent
+from zray.store.memory_file import PAGE_BYTES
 
 CAPACITY_PAGES = 64
 
@@ -30,7 +31,7 @@ class AllocatorMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.allocator = Allocator(CAPACITY_PAGES * PAGE_BYTES)
+        self.allocator = Allocator(CAPACITY_PAGES * PAGE_BYTES, PAGE_BYTES)
         self.owner: dict[int, int] = {}
         self.warm: set[int] = set()
 

@@ -55,12 +55,20 @@ class SimDisk:
         self.memory.pop(offset, None)
 
 
+class SimClientLocks:
+    """Simulated processes map nothing after their end."""
+
+    def maps_store(self, _process: bytes) -> bool:
+        return False
+
+
 class SimSegment:
     """Extents as entries of the node's memory."""
 
     def __init__(self, node: SimNode, capacity_bytes: int) -> None:
         self.memory = node.memory
         self.capacity_bytes = capacity_bytes
+        self.client_locks = SimClientLocks()
         self.room = SimRoom()
         self.disk = SimDisk(node.memory)
 
@@ -128,7 +136,7 @@ class SimAllocator(Allocator):
     """The real allocator; what it frees is gone from memory."""
 
     def __init__(self, memory: dict[int, bytes], capacity_bytes: int) -> None:
-        super().__init__(capacity_bytes)
+        super().__init__(capacity_bytes, page_bytes=4096)
         self.memory = memory
 
     def free(self, offset: int) -> int:

@@ -38,11 +38,11 @@ from zray.net.zmtp import Message
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import JOB_VARIABLE, task_number_of
 from zray.protocol.limits import BLOCKED_AFTER_S, LEASED_IN_CLUSTER_US, WORKER_START_TIMEOUT_S
-from zray.protocol.units import CPU, RESOURCE_UNITS
 from zray.serialization.exceptions import encode_exception
 from zray.session.references import Key
 from zray.session.session import Session
 from zray.signals.interruptions import REENTRANT, is_within_another_call
+from zray.store.client_locks import lock_as_client
 
 _log = logging.getLogger("zray")
 _WAIT_SLICE_MS = 500
@@ -52,7 +52,8 @@ _BUSY_S = 0.0005
 _UNPIN_READS_MAX = 64
 _REFUSALS_SHOWN = 3
 
-LifelineRule = Callable[[list[Any]], None]
+LifelineRule = Callable[..., None]
+"""Takes the fields of a message on the lifeline."""
 
 
 def _error_outcome(what: str, reason: str) -> bytes:
@@ -151,14 +152,10 @@ class Client(Sender):
         patiently(partial(self.peers.connect_node, self.welcome["endpoint"]), patience_s)
         self.peers.forward = self._forward
         self.session = Session(self.process, self.node, _error_outcome)
-        self.session.tasks.leases.threads = self.turns.waiting
-        rounds, leases = self.session.tasks.rounds, self.session.tasks.leases
-        leases.cpus = self.welcome["resources"].get(CPU, 0) / RESOURCE_UNITS
-        rounds.is_awaited = lambda: threading.current_thread() is not self.thread
         if self.role == "driver":
-            self.allow_rounds()
+            self.allow_pipelining()
         if self.welcome["in_cluster"]:
-            rounds.longest_us = leases.backlog_us = LEASED_IN_CLUSTER_US
+            self.session.tasks.leases.backlog_us = LEASED_IN_CLUSTER_US
         self.lock.mend = self.session.mend
         self.unsent: tuple[Sized, ...] = (
             *self.session.gathered,
@@ -170,13 +167,14 @@ class Client(Sender):
         self.objects = Objects(
             self, descriptors, self.welcome["capacity"], self.welcome["disk_extents"]
         )
+        patiently(partial(lock_as_client, descriptors[1], self.process), patience_s)
         self.lifeline_rules[messages.UNPIN] = self._unpin
         self.lifeline_rules[messages.RECLAIM_STORE] = self._reclaim_store
         self.lifeline_rules[messages.RECALL] = self._recall
 
-    def allow_rounds(self) -> None:
-        """Lease workers for rounds of tasks. No task does: others like it need these workers."""
-        self.session.tasks.rounds.resources = self.welcome["resources"]
+    def allow_pipelining(self) -> None:
+        """Let several tasks at a time use leases. A task may not: its siblings need the workers."""
+        self.session.tasks.leases.capacity = self.welcome["resources"]
 
     @property
     def job(self) -> bytes:
@@ -406,9 +404,6 @@ class Client(Sender):
             self.flush()
         if self.turns.waiting:
             self.turns.news(self.session.results)
-        tasks = self.session.tasks
-        if tasks.leases.is_free and tasks.open and not (arrived or self.turns.in_turn):
-            self.flush()  # Else who goes on in turn has more to send, and does.
         if error is not None:
             raise error
 
@@ -435,7 +430,7 @@ class Client(Sender):
         except errors.RemoteProtocolError:
             session.unhandled += 1
             return
-        if message[1] in _WORKER_KINDS:
+        if message[frames.KIND] in _WORKER_KINDS:
             if self.worker_message is not None:
                 self.worker_message(sender, message, payloads)
                 if session.references.news:
@@ -459,7 +454,7 @@ class Client(Sender):
     def _refuse(self, received: Message, error: Exception) -> None:
         self.session.unhandled += 1
         if self.session.unhandled <= _REFUSALS_SHOWN:
-            name = messages.NAMES[frames.unpack(received[1])[1]]
+            name = messages.NAMES[frames.unpack(received[1])[frames.KIND]]
             # On stderr, unless the program has said where its log goes.
             who = received[0].hex()
             _log.warning("zray: refused a malformed %s of process %s: %r", name, who, error)
@@ -504,31 +499,31 @@ class Client(Sender):
 
     # -- the node's word, in the background thread ---------------------------------------------
 
-    def _unpin(self, message: list[Any]) -> None:
+    def _unpin(self, objects: list[bytes]) -> None:
         self.objects.kept_views.clear()
         # The slower of two runs may have made it when we expected nothing, and so read nothing.
         self.read_pending(_UNPIN_READS_MAX)
         with self.lock:
             self.session.references.collect()
-            forgotten = self.session.references.unpin(message[3])
+            forgotten = self.session.references.unpin(objects)
             self.session.outbox.call(messages.UNPINNED, forgotten)
         self.flush()
 
-    def _reclaim_store(self, _message: list[Any]) -> None:
+    def _reclaim_store(self) -> None:
         self.objects.give_back()
         self._cycles.begin()
 
-    def _recall(self, message: list[Any]) -> None:
+    def _recall(self, worker: bytes) -> None:
         with self.lock:
             busy = time.monotonic() - self.background.last_flush < _BUSY_S
-            self.session.tasks.leases.recalled(message[3], busy=busy)
+            self.session.tasks.leases.revoked(worker, busy=busy)
         self.background.obeyed()
         self.flush()
 
     # -- the end -------------------------------------------------------------------------------
 
-    def begin_put_off(self) -> None:
-        """Begin what finalizers and handlers have called in the middle of our work."""
+    def run_duties(self, now: float) -> None:
+        """Do the periodic work of a subclass, in the background thread or the program's loop."""
 
     def is_interrupted(self) -> bool:
         """Whether a finalizer or handler calls us in the middle of our own work in this thread.
@@ -608,7 +603,7 @@ class Client(Sender):
             self.session.callbacks.clear()
         rule = self.lifeline_rules.get(messages.EXIT)
         if rule is not None:
-            rule([0, messages.EXIT, 0, reason])
+            rule(reason)
 
     def close(self, *, node_ends: bool = False) -> None:
         """Say goodbye, stop the thread, close every socket. Safe to call twice.
@@ -632,6 +627,7 @@ class Client(Sender):
                 self.background.read_lifeline()  # What tasks printed last.
         self._dismiss_waiters()
         self.turns.close()
+        self.objects.kept_views.clear()  # The node would retain their extents.
         self.objects.close()
         self.lifeline.close()
         self.calls.close()

@@ -15,6 +15,7 @@ from zray import errors
 from zray.client.data_calls import check_size
 from zray.client.runtime import Runtime
 from zray.protocol import messages
+from zray.protocol.specs import ActorSpec
 from zray.session.routes import ActorRoute
 
 _KV_READS = frozenset(("get", "exists", "keys"))
@@ -34,7 +35,7 @@ class GatewayRuntime(Runtime):
     def create_actor(
         self,
         class_id: bytes,
-        details: dict[str, Any],
+        details: ActorSpec,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         keep: object,
@@ -42,6 +43,7 @@ class GatewayRuntime(Runtime):
         """Refuse to serve an object: other actors are refused with their classes."""
         _refuse(f"{details['class']} would be an actor")
 
+    sends_data_only = True
     call_actor = Runtime.call_with_data
 
     def call_packed(
@@ -49,7 +51,7 @@ class GatewayRuntime(Runtime):
     ) -> int:
         """Call an actor with data: in the message, since its node takes no objects of ours."""
         check_size(data)
-        return self._send_call(route, method, returns, data, None, leaves=False, **rest)
+        return self._send_call(route, method, returns, data, leaves=False, **rest)
 
     def request(self, kind: int, *fields: Any) -> Any:
         """Ask the node, unless it is for a change."""

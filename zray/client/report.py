@@ -12,7 +12,6 @@ import linecache
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any
@@ -47,8 +46,7 @@ def install(runtime: Runtime, details: Details | None = None) -> None:
         details: what else there is to say.
     """
 
-    def answer(message: list[Any]) -> None:
-        question, about = message[3:5]
+    def answer(question: int, about: Any) -> None:
         runtime.origins.send()  # Who asks may be after what they say.
         try:
             state = bounded(state_of(runtime, about, details))
@@ -74,7 +72,6 @@ def state_of(runtime: Runtime, about: bytes | None, details: Details | None) -> 
     if details is not None:
         found.update(details(threads, about is not None))
     with runtime.lock:
-        runtime.session.now = time.monotonic()
         found["held"] = account.held(runtime.session, ROWS_MAX)
         if about:
             found["about"] = account.about(runtime.session, about)

@@ -7,17 +7,18 @@ Never   sends anything: Tasks does.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
 
-from zray.protocol import outcome, task_names
+from zray.protocol.arguments import calls_in, task_name
 from zray.protocol.ids import ObjectId, ProcessId
 from zray.protocol.limits import (
     BATCH_TASKS,
     BATCH_TASKS_MAX,
+    LEASED_TASK_US,
     TASK_ESTIMATE_US,
     WORKER_BACKLOG_US,
     WORTH_A_WORKER_US,
 )
+from zray.protocol.specs import TaskSpec
 
 MODE_CALLS = 0
 MODE_MAP = 1
@@ -26,8 +27,7 @@ _SURELY_LONG_US = 20_000
 _QUICK_US = 2 * WORKER_BACKLOG_US / BATCH_TASKS_MAX
 """The largest batch of such tasks leaves the node in a range or two."""
 
-Extent = tuple[int, int]
-"""Where it begins, and its bytes."""
+Shape = tuple[tuple[str, int | str], ...]
 
 
 class TaskClass:
@@ -35,41 +35,38 @@ class TaskClass:
 
     __slots__ = (
         "each_us",
-        "goes_together",
         "keep",
         "max_retries",
         "may_lease",
+        "may_pipeline",
         "number",
         "open_bytes",
         "open_calls",
         "open_first",
         "open_inputs",
         "open_keep",
-        "result_bytes",
         "returns",
         "shape",
         "spec",
         "together",
     )
 
-    def __init__(
-        self,
-        number: int,
-        spec: list[Any],
-        *,
-        shape: tuple[tuple[str, int | str], ...],
-        returns: int,
-        max_retries: int,
-    ) -> None:
+    def __init__(self, number: int, spec: TaskSpec) -> None:
         self.number = number
         self.spec = spec
-        self.shape = shape
-        self.returns = returns
-        self.max_retries = max_retries
-        self.may_lease = not (any(spec[8:9]) or any(spec[11:12]))
+        self.shape: Shape = (
+            *sorted(spec.resources.items()),
+            *sorted(spec.env_vars.items()),
+            ("", repr(spec.where)),
+            *((name, "auto") for name in spec.auto_resources),
+        )
+        """The scheduling key: classes with equal keys share leases."""
+        self.returns = spec.returns
+        self.max_retries = spec.max_retries
+        self.may_lease = not (spec.max_calls or spec.speculate)
         """Where the node counts calls (max_calls), or looks for stragglers, each goes there."""
-        self.goes_together = self.may_lease and max_retries != 0 and returns == 1
-        """Several may lie at a leased worker: should it die, nobody knows which had begun."""
+        self.may_pipeline = False
+        """Whether its tasks may queue at a leased worker: see took()."""
         self.each_us: float = TASK_ESTIMATE_US
         """What its last tasks have taken, of those whose workers have said so."""
         self.together = BATCH_TASKS
@@ -81,41 +78,21 @@ class TaskClass:
         self.open_inputs: Sequence[ObjectId] = ()
         """Of the open batch: see TaskBatch.inputs."""
         self.keep: object = None
-        self.result_bytes = 0
-        """Of the last large result of a task that found its arguments in place (in_place.py)."""
 
     def name_in(self, arguments: bytes) -> str:
         """Return the name of the task that has these arguments."""
-        return (task_names.has_names(self.spec) and task_names.name_in(arguments)) or self.spec[1]
+        return (self.spec.has_task_names and task_name([arguments], 0)) or self.spec.name
 
     def took(self, mean_us: float, count: int) -> None:
         """So many of its tasks have ended, each after so long."""
         if mean_us < _SURELY_LONG_US:
             mean_us = min(mean_us, 3 * self.each_us + WORTH_A_WORKER_US)
         self.each_us += (mean_us - self.each_us) * count / (count + 2)
+        # If a worker dies, nobody knows which of its queued tasks had begun, so all are retried.
+        self.may_pipeline = (
+            self.each_us <= LEASED_TASK_US and self.max_retries != 0 and self.returns == 1
+        )
         self.together = BATCH_TASKS_MAX if self.each_us < _QUICK_US else BATCH_TASKS
-
-
-class InPlaceCall:
-    """What a call has of its caller's memory.
-
-    Args:
-        arguments: the extent that they lie in.
-        nbytes: how many they are.
-        room: an extent for the result.
-    """
-
-    __slots__ = ("arguments", "holder", "nbytes", "packed", "room")
-
-    def __init__(self, arguments: Extent, nbytes: int, room: Extent | None) -> None:
-        self.packed = outcome.in_place(arguments[0], nbytes, *(room or (0, 0)))
-        """What the worker gets in their place."""
-        self.arguments = [arguments]
-        """Empty when it is given back, as the next one."""
-        self.room = [] if room is None else [room]
-        self.nbytes = nbytes
-        self.holder: Any = None
-        """The reference that keeps the arguments since they are an object."""
 
 
 class TaskBatch:
@@ -126,7 +103,6 @@ class TaskBatch:
         "count",
         "done",
         "first",
-        "in_place",
         "inputs",
         "keep",
         "mode",
@@ -162,19 +138,17 @@ class TaskBatch:
         """Large arguments, where one of them at least is not in this node's memory."""
         self.resent: dict[int, int] = {}
         """How often an item was submitted again, where it was."""
-        self.values: list[tuple[int, int, bytes]] | None = [] if mode == MODE_MAP else None
-        """Map only: (low, count, pickled list) as they arrived."""
+        self.values: list[tuple[int, int, bytes]] | None = None
+        """Of a map, (low, count, pickled list) as they arrived. None for other batches."""
         self.watched: set[int] = set()
         """Map only: items that somebody looked at, so they are objects of their own."""
         self.abandoned = False
-        self.in_place: InPlaceCall | None = None
-        """Where the memory of this process is lent to the leased worker that runs it."""
 
     def name_of(self, number: int) -> str:
         """Return the name of one of its tasks."""
         spec = self.task_class.spec
-        calls = task_names.calls_in(self.payload) if task_names.has_names(spec) else ()
-        return task_names.name_at(calls, number - self.first) or str(spec[1])
+        calls = calls_in(self.payload) if spec.has_task_names else ()
+        return task_name(calls, number - self.first) or spec.name
 
     def missing(self) -> Iterator[tuple[int, int]]:
         """Yield the ranges [low, high) that have no outcome yet."""
