@@ -600,6 +600,8 @@ class Runtime(Gets):
             self.metrics.send()
             with self.lock:
                 self.session.references.unheard.end()
+        if self.slab is not None:
+            self.slab.close()
         super().close(node_ends=node_ends)
         self._tell_errors()
         self.errors.end()

@@ -84,6 +84,11 @@ class Slab:
             self._holder = holder
         return True
 
+    def close(self) -> None:
+        """Drop the open slab, whose view would keep the store mapped after the session ends."""
+        with self._client.lock:
+            self._close()
+
     def _close(self) -> None:
         self._holder = None
         self._unpin()
