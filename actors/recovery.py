@@ -35,6 +35,7 @@ from zray.protocol.packing import packb, packer
 from zray.refs import ObjectRef
 from zray.serialization import blob
 from zray.serialization.inspect import culprits
+from zray.session.references import Key
 from zray.store import past
 from zray.store.journal import (
     DIGESTS,
@@ -170,7 +171,7 @@ class Recovery:
         """Says what clocks say: the modules of the class ask for themselves, in each life anew."""
         self._held: list[Any] = []
         """References that the checkpoint needs."""
-        self._inputs: dict[bytes, Any] = {}
+        self._inputs: dict[bytes, Key] = {}
         """Arguments in shared memory that the calls behind it need."""
         self._longest: dict[Any, float] = {}
         """How long a method has taken of late, at most."""
@@ -547,6 +548,16 @@ class Recovery:
             self._name(unknown)
             self._inputs.update(self._workplace.values.bring(unknown))
 
+    def _release_inputs(self) -> None:
+        """Release the arguments that a checkpoint covers, except those still being fetched.
+
+        The node's reply to such a fetch names an extent that is valid only under this reference.
+        The queued call would take a new reference and could then read that stale extent.
+        """
+        located = self._references.located
+        released = [object_id for object_id, key in self._inputs.items() if key not in located]
+        self._runtime.garbage.extend([self._inputs.pop(object_id) for object_id in released])
+
     def answer_again(self, call: ActorCall) -> bool:
         """A caller asks for what a former life had told it, or was about to; False: none had."""
         answers = self._answers.get(call.client, {})
@@ -630,8 +641,7 @@ class Recovery:
             self._journal.start_at(known.begin_at(begin, self._journal.start))
             self._cells = self._journal.cells
             self._held = list(encoded.refs)
-            self._runtime.garbage.extend(self._inputs.values())
-            self._inputs.clear()
+            self._release_inputs()
             self.written.clear()
             del self._digests[:]
             self._nbytes, self._busy_s = 0, 0.0
