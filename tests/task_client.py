@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.outbox import sent
 from zray.protocol.specs import TaskSpec
-from zray.session.batches import TaskBatch, TaskClass
+from zray.session.batches import MODE_MAP, TaskBatch, TaskClass
 from zray.session.outbox import Outbox
 from zray.session.references import Key, References
 from zray.session.tasks import Tasks
@@ -44,7 +44,8 @@ class Client:
         return self.tasks.batches[numbers[0]]
 
     def submit_map(self, count: int) -> TaskBatch:
-        batch = self.tasks.map_batch(self.plain, b"items", count, [])
+        batch = self.tasks.map_batch(self.plain, MODE_MAP, count, [])
+        batch.payload = b"items"
         self.tasks.submit_batch(batch)
         return batch
 

@@ -12,6 +12,7 @@ from typing import Any, cast
 import pytest
 
 from tests.actors.fakes import CALLER, ME, FakeRuntime
+from tests.argument_records import record
 from zray.actors.absent_arguments import AbsentArguments
 from zray.actors.work import ActorCall
 from zray.client.runtime import Runtime
@@ -57,7 +58,7 @@ def call(
     """Return a call that takes these objects, which lie elsewhere unless it is said where."""
     found = place or outcome.ELSEWHERE_OUTCOME
     filled = {at: (object_id(CALLER, each), found) for at, each in enumerate(objects)}
-    arguments = outcome.arguments(b"\x80()", filled) if objects else b"\x80()"
+    arguments = record(entries=filled).pack()
     return ActorCall(client, [actor, number, "m", 1, arguments], 0)
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.actors.fakes import CALLER, FakeRuntime
+from tests.argument_records import submit_map
 from zray.actors import context
 from zray.client.execution import Execution, Place
 from zray.protocol.ids import object_id
@@ -118,7 +119,7 @@ def test_children_that_have_ended_are_forgotten_now_and_then(
     task = session.tasks.submit(function, b"", None)
     done = session.tasks.submit(function, b"", None)
     session.tasks.close_open()
-    batch = session.map_batch(function, b"\x80items", 3, [], None)
+    batch = submit_map(session, function, 3)
     session.results[done] = DONE
     call = session.tasks.take_numbers()
     session.actors.by_number[call] = object()
@@ -134,7 +135,7 @@ def test_children_that_have_ended_are_forgotten_now_and_then(
 
 def test_a_map_that_has_ended_is_forgotten(runtime, function, running, monkeypatch):
     monkeypatch.setattr(context, "_CHILDREN_KEPT", 1)
-    batch = runtime.session.map_batch(function, b"\x80items", 3, [], None)
+    batch = submit_map(runtime.session, function, 3)
     context.note_child(runtime, -batch.first)
     del runtime.session.tasks.batches[batch.first]
     context.note_child(runtime, -batch.first)
@@ -144,7 +145,7 @@ def test_a_map_that_has_ended_is_forgotten(runtime, function, running, monkeypat
 def test_every_child_and_each_unfinished_item_of_a_map_is_cancelled(runtime, function):
     session = runtime.session
     task = session.tasks.submit(function, b"", None)
-    batch = session.map_batch(function, b"\x80items", 4, [], None)
+    batch = submit_map(session, function, 4)
     batch.done[1] = 1
     context.cancel_children(runtime, [task, -batch.first, -999])
     assert runtime.cancelled == [

@@ -15,7 +15,6 @@ import msgpack
 from tests.actors.fakes import CALLER, ME, NODE
 from zray.actors.host import Host
 from zray.actors.work import WorkQueue
-from zray.protocol import messages
 
 SPEC = [b"function", "f", {}, 1, 3, None, 0]
 
@@ -42,10 +41,10 @@ def test_a_task_that_comes_after_its_cancel_is_answered_at_once() -> None:
     """Its caller waited until the task that runs here had ended."""
     told: list[tuple[int, int]] = []
     host = busy_host(told)
-    host._on_interrupt([1, messages.INTERRUPT, 0, CALLER, 100, 2, False])
+    host._on_interrupt(CALLER, 100, 2, False)
     assert host._awaited, "the background thread reads the mailbox until the main thread does"
     fields = [CALLER, 0, SPEC, 100, 5, 1, 4, 0, [], []]
-    host._on_run(NODE, [1, messages.RUN, 1, *fields], [msgpack.packb([b"arguments"] * 5)])
+    host._on_run(NODE, fields, [msgpack.packb([b"arguments"] * 5)])
     assert told == [(100, 2)]
     (work,) = host.queue.items
     assert work.cancelled == {2}

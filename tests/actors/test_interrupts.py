@@ -187,7 +187,7 @@ def raised_in(interrupts_: Interrupts, door: Any) -> bool:
     if door is invoke:
         invoke(users, (), {})
     elif door is invoke_each:
-        invoke_each(users, [1], lambda _value: None)
+        invoke_each(users, [1], [], repr)
     elif door is gather:
         gather(map(users, [1]), [])
     else:
@@ -262,10 +262,21 @@ def test_a_wait_of_another_thread_does_not_raise(quiet, runtime):
 def test_doors_do_what_they_are_named_for():
     assert invoke(lambda x, y: x - y, (5,), {"y": 3}) == 2
     found: list[int] = []
-    invoke_each(lambda x: x + 1, [1, 2], found.append)
+    invoke_each(lambda x: x + 1, [1, 2], found, repr)
     assert found == [2, 3]
     iterator = iter([1])
     assert advance(iterator) == 1
     assert advance(iterator) is END
     gather((x for x in (1, 2)), into := [])
     assert into == [1, 2]
+
+
+def test_a_mutable_map_result_is_encoded_before_the_next_call():
+    buffer, results = [], []
+
+    def fill(item):
+        buffer[:] = [item]
+        return buffer
+
+    invoke_each(fill, [1, 2], results, repr)
+    assert results == ["[1]", "[2]"]

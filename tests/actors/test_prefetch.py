@@ -10,6 +10,7 @@ import threading
 from collections import deque
 from typing import Any
 
+from tests.argument_records import record
 from zray.actors.prefetch import Prefetch
 from zray.protocol import outcome
 from zray.protocol.purposes import Purpose
@@ -48,7 +49,7 @@ class Runtime:
 
 def _call(*objects: bytes) -> bytes:
     filled = {at: (each, outcome.ELSEWHERE_OUTCOME) for at, each in enumerate(objects)}
-    return outcome.arguments(b"", filled)
+    return record(entries=filled).pack()
 
 
 def _made() -> tuple[Any, Any]:

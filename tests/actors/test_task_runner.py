@@ -18,12 +18,13 @@ import pytest
 
 from tests.actors.fakes import CALLER, task_class, workplace_of
 from tests.actors.test_values import PLACE, NodeThatGrants, ids
+from tests.argument_records import stored_call
 from zray.actors.cpu_lending import Lender
 from zray.actors.interrupts import Interrupts
 from zray.actors.task_runner import TaskRunner
 from zray.actors.work import TaskRange
 from zray.client.runtime import Runtime
-from zray.protocol import messages, outcome
+from zray.protocol import messages
 from zray.serialization import blob
 from zray.session.batches import MODE_CALLS, MODE_MAP
 
@@ -49,7 +50,7 @@ def run_twenty(runner: TaskRunner, mode: int, function: Callable[[int], object])
     work_class.runs_once = False
     work_class.function = function
     if mode == MODE_MAP:
-        payload = blob.to_bytes(blob.encode(list(range(20))))
+        payload = blob.to_bytes(blob.encode(tuple(range(20))))
     else:
         payload = msgpack.packb([pickle.dumps((item,), 5) for item in range(20)])
     runner.run(TaskRange(CALLER, work_class, 1, 20, 0, 20, mode, payload, [], direct=False))
@@ -147,7 +148,7 @@ def test_arguments_of_tasks_that_were_taken_back_are_let_go() -> None:
     work_class.runs_once = False
     work_class.function = take
     identities = ids(8)
-    payload = msgpack.packb([outcome.arguments(b"", {"": (each, PLACE)}) for each in identities])
+    payload = msgpack.packb([stored_call(each, PLACE) for each in identities])
     runner.run(TaskRange(CALLER, work_class, 1, 8, 0, 8, 0, payload, [], direct=False))
     assert ran == identities[:1]
     assert runtime.asked == [identities]

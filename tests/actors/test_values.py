@@ -14,10 +14,10 @@ from typing import Any, cast
 import pytest
 
 from tests.actors.fakes import FakeRuntime
+from tests.argument_records import record, stored_call
 from zray.actors import values as values_module
 from zray.actors.values import Values
 from zray.actors.work import TaskClass, TaskRange
-from zray.client.objects import OpenParcel
 from zray.client.runtime import Runtime
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import object_id
@@ -27,7 +27,7 @@ from zray.serialization import blob
 OWNER = b"a-driver"
 PLACE = outcome.stored(0, 1000)
 CALLS = [pickle.dumps((number,), 5) for number in range(20)]
-PARCEL = memoryview(b"".join(CALLS))
+SLAB = memoryview(b"".join(CALLS))
 
 
 class NodeThatGrants(FakeRuntime):
@@ -41,19 +41,12 @@ class NodeThatGrants(FakeRuntime):
         self.locate: Any = lambda _keys, _purpose: None
         self.await_keys: Any = None
         value = lambda key, *_known, **_how: (key,)  # noqa: E731 - two names for one answer
-        self.closed: list[bytes] = []
-        """Parcels that were open."""
         self.objects = SimpleNamespace(
             value=value,
             value_again=value,
             kept_views={},
-            part=lambda _key, _known, begin, nbytes, **_how: blob.decode(PARCEL[begin:][:nbytes]),
-            open_parcel=self.open_parcel,
+            part=lambda _key, _known, begin, nbytes, **_how: blob.decode(SLAB[begin:][:nbytes]),
         )
-
-    def open_parcel(self, _key: object, identity: bytes, found: bytes) -> OpenParcel:
-        beginning, gone = outcome.parts_of(identity, found), lambda: self.closed.append(identity)
-        return OpenParcel(identity, beginning, PARCEL, gone)
 
     def request(self, kind: int, identities: list[bytes], _now: bool) -> list[tuple[bytes, bytes]]:
         assert kind == messages.HOLD
@@ -145,7 +138,7 @@ def test_objects_of_the_next_calls_are_asked_for_at_once(
     runtime: NodeThatGrants, values: Values
 ) -> None:
     identities = ids(10)
-    calls = [outcome.arguments(b"", {"": (each, PLACE)}) for each in identities]
+    calls = [stored_call(each, PLACE) for each in identities]
     left = list(calls)
     values.next_calls = lambda: left
     while left:
@@ -160,7 +153,7 @@ def test_of_large_objects_of_the_next_calls_none_is_held(
     """What is held can't be written to disk, and memory may be short."""
     monkeypatch.setattr(values_module, "_AHEAD_BYTES_MAX", 2500)
     identities = ids(10)
-    values.next_calls = lambda: [outcome.arguments(b"", {"": (each, PLACE)}) for each in identities]
+    values.next_calls = lambda: [stored_call(each, PLACE) for each in identities]
     values.fetch(object_id(OWNER, 99), PLACE)
     assert [len(each) for each in runtime.asked] == [3]
     assert len(runtime.held()) == 2
@@ -175,7 +168,7 @@ def test_what_an_actor_has_asked_for_ahead_is_brought_and_goes_where_its_call_ne
     brought: list[Any] = []
     runtime.locate = lambda keys, _purpose: brought.extend(keys)
     for running, behind in ((first, cancelled), (later, last)):
-        values.next_calls = lambda each=behind: [outcome.arguments(b"", {"": (each, PLACE)})]
+        values.next_calls = lambda each=behind: [stored_call(each, PLACE)]
         values.fetch(running, PLACE)
         assert runtime.held() == {behind}
     assert brought == [cancelled, last]
@@ -210,55 +203,42 @@ def test_the_node_is_told_the_one_task_that_has_made_a_large_result_of_those_tha
 
 def parts(identity: bytes) -> list[bytes]:
     """Return the arguments of calls that have them in one object."""
-    beginning = outcome.parts_of(identity, PLACE)
     size = len(CALLS[0])
-    return [outcome.part(beginning, number * size, size) for number in range(len(CALLS))]
+    return [stored_call(identity, PLACE, number * size, size) for number in range(len(CALLS))]
 
 
-def test_calls_whose_arguments_lie_in_one_object_open_it_once(
-    runtime: NodeThatGrants, values: Values
-) -> None:
+def test_a_slab_is_pinned_after_its_second_call(runtime: NodeThatGrants, values: Values) -> None:
     first, second = ids(2)
-    for parcel in (first, second):
-        for number, call in enumerate(parts(parcel)):
+    for slab in (first, second):
+        for number, call in enumerate(parts(slab)):
             assert values.load_arguments(call) == ((number,), {})
-    assert runtime.asked == [[first], [second]]
-    assert runtime.closed == [first]  # It may leave memory as soon as another one is in use.
+    assert runtime.asked == [[first], [first], [second], [second]]
+    values.look_through()
+    values.load_arguments(parts(second)[0])
+    values.look_through()
+    assert runtime.held() == {second}
     values.look_through(idle=True)
-    assert runtime.closed == [first, second]
     assert not runtime.held()
 
 
 def test_another_thread_reads_its_arguments_for_itself(
     runtime: NodeThatGrants, values: Values
 ) -> None:
-    (parcel,) = ids(1)
-    *calls, last = parts(parcel)
+    (slab,) = ids(1)
+    *calls, last = parts(slab)
     for call in calls:
         values.load_arguments(call)
     values.keeper = 0
     values.look_through(idle=True)
     assert values.load_arguments(last) == ((len(calls),), {})
-    assert runtime.closed == [parcel]
     assert not runtime.held()
-
-
-def test_a_part_of_an_object_is_what_arguments_are_that_lie_in_one() -> None:
-    identity, other = ids(2)
-    beginning = outcome.parts_of(identity, PLACE)
-    for begin, nbytes in ((0, 5), (200, 70_000), (1 << 31, 1)):
-        packed = outcome.part(beginning, begin, nbytes)
-        place = (identity, PLACE, begin, nbytes)
-        assert outcome.arguments_parts(packed) == (b"", {"": list(place)})
-        assert outcome.part_of(packed, beginning) == slice(begin, begin + nbytes)
-        assert outcome.part_of(packed, outcome.parts_of(other, PLACE)) is None
 
 
 def test_what_a_ref_inside_of_arguments_is_of_stays_held_while_calls_have_it(
     runtime: NodeThatGrants, values: Values
 ) -> None:
     references, (identity,) = runtime.session.references, ids(1)
-    call = outcome.holding([identity], CALLS[0])
+    call = record(CALLS[0], nested=[identity]).pack()
     held = []
     for _ in range(4):
         references.restore(identity)  # As unpickling the ref does.
@@ -273,17 +253,17 @@ def test_what_a_ref_inside_of_arguments_is_of_stays_held_while_calls_have_it(
 
 
 def with_weights(weights: bytes, *others: Any) -> bytes:
-    return outcome.arguments(pickle.dumps((None, *others), 5), {0: (weights, PLACE)})
+    return record(pickle.dumps((None, *others), 5), {0: (weights, PLACE)}).pack()
 
 
-def test_calls_that_take_the_same_object_are_read_without_a_look_at_it(
+def test_calls_read_a_pinned_object_without_the_lock_or_the_node(
     runtime: NodeThatGrants, values: Values, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = ids(2)
     for step in range(4):
         assert values.load_arguments(with_weights(old, step)) == (((old,), step), {})
     with monkeypatch.context() as patch:
-        patch.setattr(values, "fetch", None)
+        patch.setattr(runtime, "request", None)
         for step in range(3):
             values.look_through()
             assert values.load_arguments(with_weights(old, "x" * step)) == (
@@ -293,7 +273,7 @@ def test_calls_that_take_the_same_object_are_read_without_a_look_at_it(
     for step in range(4):
         assert values.load_arguments(with_weights(new, step)) == (((new,), step), {})
     with monkeypatch.context() as patch:
-        patch.setattr(values, "fetch", None)
+        patch.setattr(runtime, "lock", None)
         assert values.load_arguments(with_weights(new, 4)) == (((new,), 4), {})
     values.look_through(idle=True)
     assert not runtime.held()

@@ -41,7 +41,7 @@ def run(nodes: int | None, voters: int | None, seed: int) -> Run:
             world = simulate_voters(seed, voters)
             return Run(seed, world.events, seen=world.seen)
         simulation = simulate(seed) if nodes is None else simulate_nodes(seed, nodes)
-        return Run(seed, simulation.world.events)
+        return Run(seed, simulation.world.events, seen=simulation.world.seen)
     except SimulationFailedError as error:
         return Run(seed, story=str(error))
     except Exception as error:

@@ -14,7 +14,6 @@ from typing import Any
 from tests.sim.process import Program, SimError, SimRef, Wait
 from tests.sim.runtime import SimHandle, SimMap, SimRuntime
 from tests.sim.scripts import ANY, BOOM, KIND_NAMES, Want, make, want
-from tests.sim.threads import in_rounds
 
 CHAOS_ERRORS = {
     "WorkerCrashedError",
@@ -120,8 +119,6 @@ class SimDriver(SimRuntime):
     def _tasks(self) -> Program:
         rng = self.rng
         kind = rng.choice((*KINDS, "two"))
-        if not self.session.tasks.batches:
-            in_rounds(self.session.tasks.rounds, self.world.now)
         for _ in range(rng.choice((1, 2, 5, 12))):
             # Who holds the disk must not wait for another who needs it: nobody could end.
             script = self._script(0 if kind == "disk" else 2)
@@ -150,18 +147,35 @@ class SimDriver(SimRuntime):
             yield from self._window(kind)
 
     def _window(self, kind: str) -> Program:
-        """Keep some tasks under way that are of the length to lie behind each other."""
+        """Keep a sliding window of tasks in flight that seem short enough to be pipelined."""
         under_way: list[Held] = []
         for _ in range(self.rng.choice((0, 8))):
-            for task_class in self.session.tasks.classes:
-                task_class.each_us = 1000
+            self.task_class(kind).took(self.rng.choice((50, 1000)), 8)
             script = self._script(self.rng.choice((0, 0, 1)))
             (ref,) = yield from self.submit(kind, script)
             self.flush()
             under_way.append(Held(ref, want(script, [])))
+            if self.rng.random() < 0.1:
+                self.cancel(self.rng.choice(under_way).ref, force=False)
             if len(under_way) > 3:
                 yield from self._check(under_way.pop(0))
         self.held += under_way
+        yield from self._rounds(kind)
+
+    def _rounds(self, kind: str) -> Program:
+        """Submit rounds of tasks that seem short, and wait for each round."""
+        for _ in range(self.rng.choice((0, 0, 3))):
+            task_class = self.task_class(kind)
+            task_class.took(self.rng.choice((50, 400)), 8)
+            round_: list[Held] = []
+            for _ in range(self.rng.choice((2, 6))):
+                script = self._script(self.rng.choice((0, 0, 1)))
+                number = yield from self._submit(task_class, script, [], large=False)
+                round_.append(Held(SimRef(self, number), want(script, [])))
+            if self.rng.random() < 0.1:
+                self.cancel(self.rng.choice(round_).ref, force=False)
+            while round_:
+                yield from self._check(round_.pop())
 
     def _put(self) -> Program:
         inner = self._some(self.rng.choice((0, 0, 1, 2)))
@@ -184,7 +198,7 @@ class SimDriver(SimRuntime):
                 arguments[index] = held.ref
                 taken.append(held.wanted)
             wants.append(want(script, taken))
-        refs = self.submit_map(scripts, arguments)
+        refs = yield from self.submit_map(scripts, arguments)
         for index in self.rng.sample(range(count), self.rng.choice((0, 0, 2))):
             self.held.append(Held(refs.ref(index), wants[index]))
         if self.rng.random() < 0.8:

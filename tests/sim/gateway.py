@@ -22,7 +22,6 @@ from zray.gateway.calls import OK, VERSION, Gateway
 from zray.gateway.clients import Call, Frames
 from zray.gateway.exports import Exports
 from zray.serialization import blob
-from zray.serialization.calls import decode_call
 
 _ROUTING_IDS = (b"one", b"two")
 _TIMEOUT_S = 0.5
@@ -147,7 +146,7 @@ class SimGateway(SimRuntime):
         calls, commands.calls = commands.calls, []
         for call, data in calls:
             assert call.method is not None
-            (script,), _by_name = decode_call(blob.decode(data), writable=False)
+            (script,), _by_name = blob.decode(data)
             (self.running[call],) = yield from self.call_actor(call.method.how, script, [])
         commands.cancels = []
 

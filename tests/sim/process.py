@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 from tests.sim.losses import LOST_KINDS
 from tests.sim.node import SimPeers
-from tests.sim.threads import shared
 from tests.sim.values import PLAIN, error_kind, error_outcome, pack, unpack
 from zray.protocol import envelopes, frames, messages, outcome
 from zray.protocol.ids import ObjectId, object_id
@@ -22,9 +21,10 @@ from zray.protocol.limits import (
     BLOCKED_AFTER_S,
     LEASE_IDLE_S,
     LEASE_TURN_S,
-    LINE_S,
+    LEASED_IN_CLUSTER_US,
     LINGER_US,
     RECONCILE_GRACE_S,
+    TICK_S,
     UNREAD_S,
 )
 from zray.protocol.purposes import Purpose
@@ -97,6 +97,10 @@ class SimProcess:
         self.node = node.process
         self.session = Session(identity, self.node, error_outcome)
         self.session.tasks.split_values = lambda values, item: pack(unpack(values)[item])
+        if self.role == "driver":
+            self.session.tasks.leases.capacity = dict(node.resources.total)
+        if world.losses is not None:
+            self.session.tasks.leases.backlog_us = LEASED_IN_CLUSTER_US
         references = self.session.references
         references.free_private = self._free_private
         references.register_private = self._register_private
@@ -179,8 +183,7 @@ class SimProcess:
 
     def submitted(self) -> None:
         """Send now, or let it wait a moment for company."""
-        is_alone = self.session.outbox.messages or self.world.rng.random() < 0.4
-        if is_alone and not self.session.tasks.rounds.expected:
+        if self.session.outbox.messages or self.world.rng.random() < 0.4:
             self.flush()
         elif not self._armed:
             self._armed = True
@@ -235,9 +238,9 @@ class SimProcess:
         if self.session.lost and self._reconcile_at is None:
             self._reconcile_at = self.world.now + RECONCILE_GRACE_S
             self._later(RECONCILE_GRACE_S, self._reconcile)
-        leases = shared(self.session.tasks.leases, self.world.now)
+        leases = self.session.tasks.leases
         self._due(LEASE_TURN_S, leases.end_turn, wanted=leases.turn_runs)
-        self._due(LINE_S, leases.look, wanted=leases.line_runs)
+        self._due(TICK_S, self.session.resolver.tick, wanted=self.session.needs_tick)
         self._due(LEASE_IDLE_S, leases.sweep, wanted=bool(leases.held))
 
     def _read(self) -> None:
@@ -263,6 +266,7 @@ class SimProcess:
         if self.worker_message(envelope.sender, message, list(envelope.payloads)):
             return
         session = self.session
+        self._count(message)
         session.handle(envelope.sender, message, list(envelope.payloads))
         assert session.unhandled == 0, f"{self.name} got {message}"
         if session.references.news:
@@ -270,6 +274,18 @@ class SimProcess:
         if session.has_unsent:
             self.flush()
         self.check()
+
+    def _count(self, message: list[Any]) -> None:
+        """Count the lease events that a message is about to cause."""
+        seen, tasks = self.world.seen, self.session.tasks
+        if message[frames.KIND] == messages.GIVEN_BACK:
+            _first, low, _high = message[frames.FIELDS]
+            seen["tail requeued" if low else "whole batch requeued"] += 1
+        elif message[frames.KIND] == messages.LEASED:
+            _class_number, worker, _endpoint, _revoked = message[frames.FIELDS]
+            seen["lease refused" if worker is None else "lease granted"] += 1
+            seen["second lease granted"] += worker is not None and bool(tasks.leases.held)
+            seen["batch waited for a grant"] += len(tasks.leases.waiting)
 
     def worker_message(self, _sender: bytes, _message: list[Any], _payloads: list[bytes]) -> bool:
         """Handle what only a worker gets; False: it is for the session."""
@@ -307,7 +323,9 @@ class SimProcess:
             self.session.outbox.call(messages.UNPINNED, self.references.unpin(message[3]))
             self.flush()
         elif kind == messages.RECALL:
-            self.session.tasks.leases.recalled(message[3], busy=self.world.rng.random() < 0.5)
+            leases = self.session.tasks.leases
+            self.world.seen["lease revoked" if message[3] in leases.held else "early revoke"] += 1
+            leases.revoked(message[3], busy=self.world.rng.random() < 0.5)
             self.flush()
         elif kind == messages.LIVES_OVER:
             for actor, incarnation in message[3]:
@@ -637,7 +655,7 @@ class SimProcess:
         }
         return (
             f"{'dead' if self.dead else 'done' if self.done else 'waits'}: batches {pending},"
-            f" calls {calls}, held {list(self.session.held)}, located"
+            f" calls {calls}, held {list(self.session.resolver.waiting)}, located"
             f" {[self.world.name(self.references.id_of(k)) for k in self.references.located]}"
         )
 
@@ -660,7 +678,12 @@ class SimProcess:
             "open": session.tasks.open,
             "leases": session.tasks.leases.held,
             "calls": session.actors.by_number,
-            "held": session.held,
+            "waiting for a lease": session.tasks.leases.waiting,
+            "cancelled": session.tasks.cancelled,
+            "ready": session.tasks.ready,
+            "dependencies": session.resolver.waiting,
+            "waiting tasks": session.resolver.tasks,
+            "soft dependencies": session.resolver.soft,
             "streams": session.streams.open,
             "callbacks": session.callbacks,
         }

@@ -20,12 +20,14 @@ from tests.sim.process import (
     Wait,
 )
 from tests.sim.scripts import PURE, kind_of
-from tests.sim.values import error_outcome, pack, unpack
+from tests.sim.values import error_outcome, pack, unpack, user_error
 from zray.brokers.gcs.records import code_hash
 from zray.protocol import messages, outcome
-from zray.protocol.ids import object_id, return_number
+from zray.protocol.arguments import ArgumentRecord, StoredValues
+from zray.protocol.ids import object_id, return_number, task_number_of
 from zray.protocol.specs import TaskSpec
-from zray.session.batches import TaskBatch, TaskClass
+from zray.session.batches import MODE_CALLS, MODE_MAP, TaskBatch, TaskClass
+from zray.session.dependency_resolver import RefArgs
 from zray.session.references import Key
 from zray.session.routes import ActorCall, ActorRoute
 from zray.session.streams import Stream
@@ -61,7 +63,7 @@ class SimMap:
     def __del__(self) -> None:
         batches, made = self.batches, frozenset(self.made)
         tasks = self.process.session.tasks
-        self.process.abandoned.append(lambda: tasks.abandon(batches, made, MAP_CHUNK))
+        self.process.abandoned.append(lambda: tasks.abandon(batches, made))
 
 
 class SimStream:
@@ -80,9 +82,6 @@ class SimStream:
 class SimRuntime(SimProcess):
     """A process with the API."""
 
-    takes_ready = False
-    """Whether tasks whose arguments are here go together, and not each by itself."""
-
     def __init__(self, world: Any, identity: bytes) -> None:
         self._classes: dict[str, TaskClass] = {}
         self._exported: set[bytes] = set()
@@ -96,11 +95,16 @@ class SimRuntime(SimProcess):
     # -- arguments -----------------------------------------------------------------------------
 
     def _arguments(
-        self, script: dict[str, Any], arguments: list[SimRef], *, large: bool
+        self,
+        script: dict[str, Any],
+        arguments: list[SimRef],
+        *,
+        large: bool = False,
+        is_task: bool = False,
     ) -> Program:
-        """Runtime.arguments(): (bytes, slots, what must stay alive)."""
+        """Mirror encode_arguments() and place(): return the record, its ref_args and its keep."""
         keep: list[Any] = [*arguments]
-        slots: dict[Key, list[int | str]] = {}
+        slots: RefArgs = {}
         for position, ref in enumerate(arguments):
             slots.setdefault(ref.key, []).append(position)
         inner = [ref for ref, _want in script["refs"]]
@@ -113,15 +117,16 @@ class SimRuntime(SimProcess):
             "refs": [[ref.id, wanted] for ref, wanted in script["refs"]],
             "actors": [handle.route.actor for handle in script["actors"]],
         }
+        nested = dict.fromkeys(ref.id for ref, _want in script["refs"] if is_task)
         if not large:
-            return pack(plain), slots, keep
+            return ArgumentRecord(pack(plain), {}, nested), slots, keep
         offset = yield from self.write(pack(plain))
         number = self.session.tasks.take_numbers()
         self.results[number] = outcome.stored(offset, STORED_BYTES)
         self._private[number] = offset
         self.references.share(number)
-        data = outcome.arguments(b"", {"": (self.object_id(number), self.results[number])})
-        return data, slots, [*keep, SimRef(self, number)]
+        values = StoredValues(self.object_id(number), self.results[number])
+        return ArgumentRecord(values, {}, nested), slots, [*keep, SimRef(self, number)]
 
     # -- tasks ---------------------------------------------------------------------------------
 
@@ -160,19 +165,15 @@ class SimRuntime(SimProcess):
     def _submit(
         self, task_class: TaskClass, script: dict[str, Any], arguments: list[SimRef], *, large: bool
     ) -> Program:
-        data, slots, keep = yield from self._arguments(script, arguments, large=large)
-        if script["refs"]:
-            data = outcome.holding([ref.id for ref, _want in script["refs"]], data)
-        if slots:
-            keys = list(slots)
-            ready = self.session.arguments_ready(data, slots) if self.takes_ready else None
-            if ready is None:
-                number: int = self.session.hold_task(task_class, data, slots, keep)
-            else:
-                number = self.session.tasks.submit(task_class, ready[0], keep, ready[1])
+        record, slots, keep = yield from self._arguments(
+            script, arguments, large=large, is_task=True
+        )
+        keys, resolver = list(slots), self.session.resolver
+        number = resolver.submit_task(task_class, record, slots, keep)
+        self.world.seen["soft dependency"] += number in resolver.soft
+        if keys:
             self._depends(number, task_class.returns, keys)
-            return number
-        return self.session.tasks.submit(task_class, data, keep)
+        return number
 
     def _depends(self, number: int, returns: int, slots: Iterable[Key]) -> None:
         losses = self.world.losses
@@ -188,24 +189,29 @@ class SimRuntime(SimProcess):
         self.submitted()
         return SimStream(self, number, stream)
 
-    def submit_map(self, scripts: list[dict[str, Any]], arguments: dict[int, SimRef]) -> SimMap:
-        """Submit a map; some items take a ref's value."""
-        task_class = self.task_class("plain")
+    def submit_map(self, scripts: list[dict[str, Any]], arguments: dict[int, SimRef]) -> Program:
+        """Submit a map. As in MapEncoder, a chunk with a reference has a record for each item."""
+        task_class, session = self.task_class("plain"), self.session
         batches = []
         for at in range(0, len(scripts), MAP_CHUNK):
             chunk = scripts[at : at + MAP_CHUNK]
-            slots: dict[Key, list[int | str]] = {}
-            keep: list[Any] = []
-            for position in range(len(chunk)):
-                ref = arguments.get(at + position)
-                if ref is not None:
-                    slots.setdefault(ref.key, []).append(position)
-                    keep.append(ref)
-            batch = self.session.map_batch(task_class, pack(chunk), len(chunk), keep, slots)
+            refs = [arguments.get(at + item) for item in range(len(chunk))]
+            keep = [ref for ref in refs if ref is not None]
+            calls = [(ArgumentRecord(pack(chunk), {}, {}), {})]
+            if keep:
+                self.world.seen["map with references"] += 1
+                calls = []
+                for script, ref in zip(chunk, refs, strict=True):
+                    taken = [] if ref is None else [ref]
+                    record, slots, _keep = yield from self._arguments(script, taken, is_task=True)
+                    calls.append((record, slots))
+            mode = MODE_CALLS if keep else MODE_MAP
+            batch = session.tasks.map_batch(task_class, mode, len(chunk), keep)
+            session.resolver.submit_map(batch, calls)
             batches.append(batch)
-            for each, positions in slots.items():
-                for slot in positions:
-                    self._depends(batch.first + int(slot), 1, [each])
+            for item, ref in enumerate(refs):
+                if ref is not None:
+                    self._depends(batch.first + item, 1, [ref.key])
         self.flush()
         return SimMap(self, batches, len(scripts))
 
@@ -247,7 +253,14 @@ class SimRuntime(SimProcess):
             return
         self.world.chaos = True
         self.flush()
-        batch = self.session.tasks.batch_of(number)
+        number, tasks = task_number_of(number), self.session.tasks
+        self.world.seen["cancel while waiting for a grant"] += any(
+            0 <= number - first < batch.count for first, batch in tasks.leases.waiting.items()
+        )
+        if self.session.cancel_unsent(number, user_error("TaskCancelledError")):
+            self.flush()
+            return
+        batch = tasks.batch_of(number)
         if batch is not None:
             item = number - batch.first
             self.call(messages.CANCEL, batch.target, batch.first, item, force, False, "task")
@@ -258,7 +271,7 @@ class SimRuntime(SimProcess):
         self, script: dict[str, Any], arguments: list[SimRef], options: dict[str, Any]
     ) -> Program:
         """Runtime.create_actor()."""
-        data, slots, keep = yield from self._arguments(script, arguments, large=False)
+        record, slots, keep = yield from self._arguments(script, arguments)
         details = {
             "class": "A",
             "resources": {},
@@ -280,7 +293,7 @@ class SimRuntime(SimProcess):
         route = session.actors.route(actor, -1)
         route.watched = True
         session.references.created(number)
-        filled = session.arguments_now(data, slots)
+        filled = record.pack() if session.resolver.resolve_now(record, slots, actor) else None
         if keep:
             details["keeps"] = True
             session.actors.keep(route, keep, details["restarts"])
@@ -291,7 +304,7 @@ class SimRuntime(SimProcess):
             yield from self._create_named(route, number, creation)
         ref = SimRef(self, number)
         if filled is None:
-            session.arguments_later(route, data, slots)
+            session.arguments_later(route, record, slots)
         self.submitted()
         return SimHandle(ref, route)
 
@@ -345,14 +358,15 @@ class SimRuntime(SimProcess):
         returns: int = 1,
     ) -> Program:
         """Runtime.call_actor()."""
-        data, slots, keep = yield from self._arguments(script, arguments, large=False)
+        record, slots, keep = yield from self._arguments(script, arguments)
         session, route = self.session, handle.route
         number = session.tasks.take_numbers()
-        call = ActorCall(number, "m", returns, None if slots else data, (handle, keep), retries)
-        session.actors.call(route, call)
         if slots:
             self._depends(number, returns, slots)
-            session.hold_call(route, number, "m", data, slots)
+        data = record.pack() if session.resolver.resolve_now(record, slots, route.actor) else None
+        session.actors.call(route, ActorCall(number, "m", returns, data, (handle, keep), retries))
+        if data is None:
+            session.resolver.add_actor_call(route, number, "m", record, slots)
         self.submitted()
         return [SimRef(self, return_number(number, index)) for index in range(returns)]
 

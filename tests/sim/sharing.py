@@ -28,14 +28,10 @@ class SharingDriver(SimDriver):
         how: crashes and small_store, as they are for the others.
     """
 
-    takes_ready = True
-
     def __init__(self, world: Any, identity: bytes, luck: random.Random, **how: bool) -> None:
         super().__init__(world, identity, steps=luck.choice((3, 8)), **how)
         self.rng = luck
         self.references.store_private = self._store_private
-        self.moved = 0
-        """Values that went to shared memory because many tasks took them."""
 
     def actions(self) -> list[tuple[int, Callable[[], Program]]]:
         return [(4, self._rollouts), (2, self._get), (1, self._drop), (1, self._cancel)]
@@ -68,4 +64,4 @@ class SharingDriver(SimDriver):
             offset = self._private[number] = self._cache.pop()
             self.own_node.memory[offset] = self.results[number]
             self.results[number] = outcome.stored(offset, STORED_BYTES)
-            self.moved += 1
+            self.world.seen["often-copied value stored"] += 1

@@ -21,6 +21,21 @@ from tests.sim.simulation import simulate
 ROOT = Path(__file__).parents[2]
 SEEDS = 180
 GROUPS = 8
+RARE_PATHS = (
+    "batch pipelined",
+    "batch waited for a grant",
+    "cancel while waiting for a grant",
+    "early revoke",
+    "lease refused",
+    "lease revoked",
+    "leased batch of several tasks",
+    "map with references",
+    "often-copied value stored",
+    "second lease granted",
+    "soft dependency",
+    "tail requeued",
+    "whole batch requeued",
+)
 
 pytestmark = pytest.mark.sim
 
@@ -44,9 +59,13 @@ def test_every_get_ends_and_nothing_is_left_behind(group: int, seed: int | None)
         simulate(number)
 
 
-def test_some_seeds_have_batches_that_share_a_ref_whose_value_moves_meanwhile() -> None:
-    drivers = (each for seed in range(SEEDS) for each in simulate(seed).drivers)
-    assert any(each.moved and each.session.taken.shared for each in drivers if each.takes_ready)
+def test_the_seeds_reach_every_path_of_the_lease_policy_and_the_resolver() -> None:
+    missing = set(RARE_PATHS)
+    for seed in range(SEEDS):
+        missing -= set(+simulate(seed).world.seen)
+        if not missing:
+            break
+    assert not missing
 
 
 def test_the_same_seed_tells_the_same_story() -> None:

@@ -28,7 +28,9 @@ from zray.actors.outbound import Outbound
 from zray.actors.work import ActorCall, ActorEnd, ActorStart, TaskClass, TaskRange, WorkQueue
 from zray.client.runtime import STREAMING, Runtime
 from zray.protocol import messages, outcome
-from zray.protocol.ids import node_of, object_id, return_number
+from zray.protocol.arguments import unpack_record
+from zray.protocol.ids import node_of, object_id, return_number, task_number_of
+from zray.protocol.limits import LEASED_TASK_US
 from zray.protocol.purposes import Purpose
 from zray.session.batches import MODE_MAP
 from zray.store.ended_tasks import AREA_BYTES, TaskNotes
@@ -37,6 +39,10 @@ SLOW_SHARE, SLOWNESS = 0.2, 20
 """So many of the workers take so many times as long as others for what may run twice."""
 BACKLOG = 2
 """Items a generator runs ahead: fewer than a consumer acknowledges at once."""
+LONG_S, LOOK_MAX_S = 2 * LEASED_TASK_US / 1e6, 0.25
+"""The first and the longest interval at which LongTasks checks on a leased worker's task."""
+REPORTED_US = (20, 100, 100, 400, 400, 1000, 6000)
+"""Reported durations are random, so the lease policy also works with wrong estimates."""
 
 
 def _lost() -> bytes:
@@ -200,6 +206,10 @@ class SimWorker(SimRuntime):
         work = TaskRange(
             client, task_class, first, count, low, high, mode, payloads[0], gpus, direct=direct
         )
+        if direct:
+            ahead = [*self.queue.ranges(), self.queue.running]
+            self.world.seen["batch pipelined"] += any(each and each.direct for each in ahead)
+            self.world.seen["leased batch of several tasks"] += count > 1
         work.held = self.session.references.accept(held)
         self.queue.items.append(work)
 
@@ -260,9 +270,20 @@ class SimWorker(SimRuntime):
         low, high = self.queue.give_back(work)
         if low < high:
             self.session.outbox.message(work.client, messages.GIVEN_BACK, work.first, low, high)
-        for single in self.queue.give_back_singles():
-            self.session.outbox.message(single.client, messages.GIVEN_BACK, single.first, 0, 1)
+        for queued in self.queue.give_back_queued():
+            fields = (queued.first, 0, queued.count)
+            self.session.outbox.message(queued.client, messages.GIVEN_BACK, *fields)
         self.flush()
+
+    def _watch(self, work: TaskRange, after_s: float) -> None:
+        """Requeue what waits behind a leased batch for as long as that batch runs."""
+
+        def look() -> None:
+            if self.queue.running is work:
+                self._give_back(work)
+                self._watch(work, min(2 * after_s, LOOK_MAX_S))
+
+        self._later(after_s, look)
 
     def _cancel_waiting(self, client: bytes, first: int, item: int) -> None:
         ranges = [work for work in self.queue.items if isinstance(work, TaskRange)]
@@ -276,16 +297,14 @@ class SimWorker(SimRuntime):
 
     def _run(self, work: TaskRange) -> Program:
         self.queue.running = work
+        if work.direct:
+            self._watch(work, LONG_S)
         failed = b""
         try:
             yield from self._load_code(work.task_class.function_id)
         except SimError as error:
             failed = user_error(error.kind)
-        calls: list[Any] = []
-        if work.mode == MODE_MAP:
-            calls = yield from self._load_items(work.payload)
-        else:
-            calls = msgpack.unpackb(work.payload)
+        calls = unpack(work.payload) if work.mode == MODE_MAP else msgpack.unpackb(work.payload)
         while True:
             count = self.world.rng.choice((1, 1, 2, 5))
             low, high = self.queue.claim(work, 1 if work.task_class.speculates else count)
@@ -363,15 +382,17 @@ class SimWorker(SimRuntime):
             return
         step.low, step.outcomes = high, []
         special = any(found[0] != outcome.PICKLE for found in outcomes)
+        rng = self.world.rng
+        busy_us = rng.choice(REPORTED_US) * (high - low)
         if work.superseded is not None:
             self._send_heard(work, low, outcomes)
         elif work.mode == MODE_MAP and not special and not work.again:
             values = pack([unpack(found) for found in outcomes])
-            self.outbound.map_results(work, low, high - low, values, 100)
-        elif work.direct and work.count == 1 == work.task_class.returns:
+            self.outbound.map_results(work, low, high - low, values, busy_us)
+        elif work.direct and work.count == 1 == work.task_class.returns and rng.random() < 0.7:
             self.outbound.reply(work.client, work.first, outcomes[0], special)
         else:
-            self.outbound.results(work, low, high - low, outcomes, special, 100)
+            self.outbound.results(work, low, high - low, outcomes, special, busy_us)
 
     def _send_heard(self, work: TaskRange, low: int, outcomes: list[bytes]) -> None:
         """TaskRunner._send_heard()."""
@@ -381,18 +402,6 @@ class SimWorker(SimRuntime):
                 self.outbound.ended_unheard(work, item, 100)
             else:
                 self.outbound.results(work, item, 1, [found], True, 100)
-
-    def _load_items(self, data: bytes) -> Program:
-        if data[0] == outcome.HOLDING:
-            return (yield from self._load_items(outcome.held(data)[1]))
-        if data[0] != outcome.ARGUMENTS:
-            return [(item, None) for item in unpack(data)]
-        inner, filled = outcome.arguments_parts(data)
-        items = yield from self._load_items(inner)
-        for position, (identity, found) in filled.items():
-            script, _none = items[position]
-            items[position] = (script, (identity, found))
-        return items
 
     def _item(self, work: TaskRange, item: int, data: Any) -> Program:
         client, number = work.client, work.first + item
@@ -406,10 +415,7 @@ class SimWorker(SimRuntime):
         self.scripts.slowness = self.slowness if work.task_class.speculates else 1
         try:
             if work.mode == MODE_MAP:
-                script, argument = data
-                arguments = []
-                if argument is not None:
-                    arguments.append((yield from self._fetch(*argument)))
+                script, arguments = data, []
             else:
                 script, arguments = yield from self._load_arguments(data)
             if returns == STREAMING:
@@ -466,18 +472,17 @@ class SimWorker(SimRuntime):
 
     def _load_arguments(self, data: bytes) -> Program:
         """Return (script, values of the arguments)."""
-        if data[0] == outcome.HOLDING:
-            return (yield from self._load_arguments(outcome.held(data)[1]))
-        if data[0] != outcome.ARGUMENTS:
-            script = self.decode(unpack(data))
-            return script, []
-        inner, filled = outcome.arguments_parts(data)
-        if not inner:
-            ((identity, found),) = filled.values()
-            return (yield from self._fetch(identity, found)), []
-        script, _arguments = yield from self._load_arguments(inner)
+        values, entries, nested, _name = unpack_record(data)
+        if isinstance(values, bytes):
+            script = self.decode(unpack(values))
+        else:
+            script = yield from self._fetch(values.object_id, values.outcome)
+        for identity, found in nested.items():
+            key = self.references.key_of(identity)
+            if found is not None and self.references.is_shared(key):
+                self.references.came_along(key, found)
         arguments = []
-        for _position, (identity, found) in sorted(filled.items()):
+        for _position, (identity, found) in sorted(entries.items()):
             arguments.append((yield from self._fetch(identity, found)))
         return script, arguments
 
@@ -518,7 +523,9 @@ class SimWorker(SimRuntime):
             offset = yield from self.write(pack({**plain, "me": identity}))
             self.call(messages.REGISTER, identity, offset, STORED_BYTES, held, holder)
             if work is not None and work.direct:
-                self.call(messages.LEASED_TASK, identity, work.task_class.number, work.payload)
+                call = msgpack.unpackb(work.payload)[task_number_of(number) - work.first]
+                submitted = (work.task_class.number, msgpack.packb([call]))
+                self.call(messages.LEASED_TASK, identity, *submitted)
             if node_of(client) != self.node:
                 return outcome.ELSEWHERE_OUTCOME
             return outcome.stored(offset, STORED_BYTES)

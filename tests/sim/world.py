@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import heapq
 import random
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -78,6 +78,8 @@ class World:
         """How often each script that crashes its worker has begun."""
         self.slow = self.rng.choice((0.0, 0.0, 0.02, 0.1))
         self.events = 0
+        self.seen: Counter[str] = Counter()
+        """Counts rare paths, so that tests can assert that the seeds reach them."""
         self._heap: list[tuple[float, int, str, Callable[[], None]]] = []
         self._count = 0
         self._under_way: dict[tuple[bytes, bytes], deque[Envelope]] = {}

@@ -18,7 +18,7 @@ from zray.client.questions import Questions
 from zray.client.sending import Sender
 from zray.client.turns import Turns
 from zray.protocol import messages
-from zray.protocol.limits import LINE_S
+from zray.protocol.limits import TICK_S
 from zray.session.routes import ALIVE, ActorCall
 from zray.session.session import Session
 from zray.signals.locks import OwnLock, StateLock
@@ -146,7 +146,7 @@ def test_a_worker_is_asked_for_what_a_long_task_holds_up_before_that_is_sent() -
     client: Any = SimpleNamespace(wake=SimpleNamespace(set=lambda: None))
     client.session = Session(ME, NODE, lambda _what, _reason: b"\x02")
     client.inbox = SimpleNamespace(is_short=False)
-    client.begin_put_off = lambda: None
+    client.run_duties = lambda _now: None
     client.on_held_up = lambda: happened.append("asked")
     client.on_look = None
     client.flush = lambda: happened.append("sent")
@@ -170,7 +170,7 @@ def test_a_stream_of_calls_gathers_for_longer_and_nothing_else_waits_for_that() 
     client: Any = SimpleNamespace(wake=SimpleNamespace(set=lambda: None))
     client.session = Session(ME, NODE, lambda _what, _reason: b"\x02")
     client.inbox = SimpleNamespace(is_short=False)
-    client.flush, client.begin_put_off = lambda: None, lambda: None
+    client.flush, client.run_duties = lambda: None, lambda _now: None
     client.on_held_up = client.on_look = None
     background: Any = Background(client)
     waits_ms: list[float | None] = []
@@ -180,9 +180,9 @@ def test_a_stream_of_calls_gathers_for_longer_and_nothing_else_waits_for_that() 
         background.duties()
     assert waits_ms == [2.0, 4.0, 8.0, 8.0]
     background.arm()
-    background._line_at = 0.0
-    assert background._timeout_ms() == LINE_S * 1000
-    background._line_at, background.reconcile_at = None, 0.0
+    background._tick_at = 0.0
+    assert background._timeout_ms() == TICK_S * 1000
+    background._tick_at, background.reconcile_at = None, 0.0
     assert background._timeout_ms() == 2.0
     background.reconcile_at = None
     assert background.was_quiet()
@@ -210,7 +210,7 @@ def test_who_calls_each_of_several_actors_once_and_waits_for_all_has_each_begin_
         for actor in calls:
             route = session.actors.route(bytes((actor,)))
             route.state, route.process = ALIVE, b"worker-%d" % actor
-            session.call_actor(route, ActorCall(next(numbers), "step", 1, b"", None, 0))
+            session.actors.call(route, ActorCall(next(numbers), "step", 1, b"", None, 0))
             client.call_submitted(route)
             background.quiet_since = math.inf
         left = len(client.peers.sent)

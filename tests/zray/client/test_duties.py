@@ -29,7 +29,7 @@ class Client(SimpleNamespace):
             io_lock=OwnLock(),
             turns=Turns(),
             wake=SimpleNamespace(set=lambda: self.woken.append(None)),
-            begin_put_off=bool,
+            run_duties=bool,
         )
         self.arrived: list[str] = []
         self.inbox.arrived = self.arrived

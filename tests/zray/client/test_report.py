@@ -23,7 +23,7 @@ def asked(session, about=None):
         origins=SimpleNamespace(send=lambda: None),
     )
     install(runtime)
-    runtime.lifeline_rules[messages.STATE_WANTED]([1, messages.STATE_WANTED, 0, 7, about])
+    runtime.lifeline_rules[messages.STATE_WANTED](7, about)
     ((kind, question, state),) = said
     assert (kind, question) == (messages.STATE, 7)
     return state

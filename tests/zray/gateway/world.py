@@ -16,7 +16,6 @@ from zray.gateway.calls import Gateway
 from zray.gateway.clients import Call, Frames
 from zray.gateway.exports import Exports
 from zray.serialization import blob
-from zray.serialization.calls import decode_call
 
 
 class World:
@@ -76,7 +75,7 @@ class World:
         """Run a method as a worker does, up to where it waits."""
         assert call.method is not None
         try:
-            args, kwargs = decode_call(blob.decode(data), writable=False)
+            args, kwargs = blob.decode(data)
             value = call.method.how(*args, **kwargs)
             if inspect.iscoroutine(value):
                 value.send(None)

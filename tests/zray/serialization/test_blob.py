@@ -496,31 +496,19 @@ def test_a_value_is_pickled_while_another_one_is() -> None:
 
 
 @pytest.mark.parametrize("shape", [(9000,), (3, 1000, 3), (1, 9000)])
-def test_an_array_is_read_again_as_it_was_read_first(shape: tuple[int, ...]) -> None:
+def test_an_array_in_a_writable_view_keeps_its_dtype_and_shape(shape: tuple[int, ...]) -> None:
     array = np.arange(9000, dtype="f4").reshape(shape)
     view = memoryview(bytearray(blob.to_bytes(blob.encode(array))))
-    read = blob.reader(view)
-
-    assert read is not None
-    for made in (read(view), blob.decode(view)):
-        assert (made.dtype, made.shape, made.flags.writeable) == (array.dtype, shape, True)
-        np.testing.assert_array_equal(made, array)
+    made = blob.decode(view)
+    assert (made.dtype, made.shape, made.flags.writeable) == (array.dtype, shape, True)
+    np.testing.assert_array_equal(made, array)
 
 
-def test_arrays_in_a_value_are_read_again_from_the_view_that_is_given() -> None:
+def test_arrays_in_a_value_share_the_memory_of_a_writable_view() -> None:
     layers = {"first": np.arange(9000.0), "bias": np.ones(3), "last": np.arange(701)}
     data = blob.to_bytes(blob.encode(layers))
-    read, again = blob.reader(memoryview(bytearray(data))), bytearray(data)
-
-    assert read is not None
-    made = read(memoryview(again))
+    again = bytearray(data)
+    made = blob.decode(memoryview(again))
     np.testing.assert_equal(made, layers)
     made["last"] += 1
     assert again != data
-
-
-def test_what_is_locked_or_has_no_arrays_is_not_read_again_without_a_look() -> None:
-    locked = np.arange(9000)
-    locked.flags.writeable = False
-    for value in (locked, b"x" * 100_000, 1):
-        assert blob.reader(memoryview(bytearray(blob.to_bytes(blob.encode(value))))) is None

@@ -4,6 +4,7 @@ What    account.about() and account.held() in each state that a task or call pas
 Never   opens a socket.
 """
 
+from tests.argument_records import record
 from zray.protocol import outcome
 from zray.protocol.ids import object_id
 from zray.protocol.specs import TaskSpec
@@ -42,10 +43,9 @@ def test_a_task_without_its_arguments_names_them():
     session, task_class = new_session()
     awaited = session.tasks.submit(task_class, b"", None)
     session.flush()
-    number = session.tasks.take_numbers()
-    session.now = 5.0
-    session.submit_held(task_class, number, b"", {awaited: [0]}, None)
-    session.now = 7.5
+    session.resolver.clock = lambda: 5.0
+    number = session.resolver.submit_task(task_class, record(), {awaited: [0]}, None)
+    session.resolver.clock = lambda: 7.5
     waits_for = [object_id(PROCESS, awaited)]
     said = {"name": "work", "actor": b"", "since_s": 2.5, "waits_for": waits_for}
     assert about(session, number) == {"state": "HELD", **said}
@@ -61,7 +61,7 @@ def test_of_many_that_wait_a_bounded_number_is_named():
     awaited = session.tasks.submit(task_class, b"", None)
     session.flush()
     for _ in range(5):
-        session.submit_held(task_class, session.tasks.take_numbers(), b"", {awaited: [0]}, None)
+        session.resolver.submit_task(task_class, record(), {awaited: [0]}, None)
     assert len(account.held(session, 3)) == 3
 
 

@@ -22,6 +22,7 @@ from hypothesis.stateful import (
     rule,
 )
 
+from tests.argument_records import stored_call
 from tests.outbox import sent
 from zray.actors.instance import LateCalls
 from zray.protocol import frames, messages, outcome
@@ -618,7 +619,7 @@ def test_a_call_that_leaves_alone_brings_the_holds_of_its_large_arguments(
     client.lives(worker)
     for together, wanted in zip(calls, transfers, strict=True):
         for key in together:
-            arguments = outcome.arguments(b"", {"": (references.id_of(key), place)})
+            arguments = stored_call(references.id_of(key), place)
             client.next_number += 1
             client.calls.call(
                 client.route, ActorCall(client.next_number, "m", 1, arguments, None, 0)

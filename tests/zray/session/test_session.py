@@ -13,11 +13,12 @@ from typing import Any
 import msgpack
 import pytest
 
+from tests.argument_records import record, submit_map
 from tests.outbox import sent
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import object_id, return_number
 from zray.protocol.specs import TaskSpec
-from zray.session.batches import TaskClass
+from zray.session.batches import MODE_CALLS, TaskClass
 from zray.session.session import Session
 
 ME, NODE, WORKER, OTHER = b"a-client", b"the-node", b"worker-1", b"worker-2"
@@ -55,7 +56,7 @@ class Client:
     def hold(self, *keys: int) -> int:
         """Submit a task that takes these as arguments; returns its number."""
         slots = {key: [position] for position, key in enumerate(keys)}
-        return self.session.hold_task(self.function, b"\x80args", slots, None)
+        return self.session.resolver.submit_task(self.function, record(), slots, None)
 
     def sent(self, kind: int) -> list[list[Any]]:
         self.session.flush()
@@ -128,7 +129,7 @@ def test_an_argument_that_failed_fails_the_whole_chain_at_once(client: Client) -
     third = client.hold(second)
     client.arrive(first, BOOM)
     assert client.session.results == {first: BOOM, second: BOOM, third: BOOM}
-    assert not client.session.held
+    assert not client.session.resolver.waiting
 
 
 def test_a_held_call_lies_in_the_outbox_when_its_argument_has_arrived(client: Client) -> None:
@@ -141,12 +142,7 @@ def test_a_held_call_lies_in_the_outbox_when_its_argument_has_arrived(client: Cl
     client.handle(NODE, messages.ACTOR_STATE, [[ACTOR, "ALIVE", WORKER, "endpoint", 0, b""]])
     call = ActorCall(session.tasks.take_numbers(), "m", 1, None, None, 0)
     session.actors.call(route, call)
-    session.resolve(
-        b"\x80args",
-        {argument: [0]},
-        lambda filled: session.actors.arguments_ready(route, call.number, filled),
-        lambda found: session.actors.argument_failed(route, call.number, found),
-    )
+    session.resolver.add_actor_call(route, call.number, "m", record(), {argument: [0]})
     session.flush()
     session.outbox.messages.clear()
     client.arrive(argument, ONE)
@@ -156,7 +152,9 @@ def test_a_held_call_lies_in_the_outbox_when_its_argument_has_arrived(client: Cl
 def test_an_error_among_the_items_of_a_map_does_not_end_the_others(client: Client) -> None:
     failed = client.submit()
     client.sent(messages.SUBMIT)
-    batch = client.session.map_batch(client.function, b"\x80items", 3, [], {failed: [1]})
+    batch = client.session.tasks.map_batch(client.function, MODE_CALLS, 3, [])
+    calls = [(record(), {}), (record(), {failed: [0]}), (record(), {})]
+    client.session.resolver.submit_map(batch, calls)
     client.arrive(failed, BOOM)
     assert [rows[0][1:3] for (rows,) in client.sent(messages.SUBMIT)] == [[batch.first, 3]]
     assert batch.done == bytearray(3)
@@ -242,7 +240,7 @@ def test_items_that_a_dead_worker_has_made_for_nobody_go_at_once(client: Client)
 
 
 def test_items_of_a_map_that_a_dead_worker_had_stored_go_when_others_come(client: Client) -> None:
-    batch = client.session.map_batch(client.function, b"\x80items", 3, [], {})
+    batch = submit_map(client.session, client.function, 3)
     stored = [object_id(ME, batch.first + item) for item in range(3)]
     client.handle(NODE, messages.LEFT_BEHIND, stored)
     client.handle(WORKER, messages.MAP_RESULTS, batch.first, 1, 2, payloads=(b"\x80values",))
@@ -281,23 +279,23 @@ def test_an_actors_arguments_follow_when_they_are_here(client: Client) -> None:
     session = client.session
     argument = client.submit()
     route = session.actors.route(object_id(ME, session.tasks.take_numbers()))
-    assert session.arguments_now(b"\x80args", {argument: [0]}) is None
-    session.arguments_later(route, b"\x80args", {argument: [0]})
+    assert not session.resolver.resolve_now(record(), {argument: [0]})
+    session.arguments_later(route, record(), {argument: [0]})
     assert not client.sent(messages.ACTOR_ARGUMENTS)
     client.arrive(argument, ONE)
     actor, arguments, error = client.sent(messages.ACTOR_ARGUMENTS)[0]
     assert (actor, error) == (route.actor, b"")
-    assert arguments == session.arguments_now(b"\x80args", {argument: [0]})
+    assert arguments == record(entries={0: (object_id(ME, argument), ONE)}).pack()
 
 
 def test_an_actor_whose_argument_failed_is_dead_for_all(client: Client) -> None:
     session = client.session
     argument = client.submit()
     route = session.actors.route(object_id(ME, session.tasks.take_numbers()))
-    session.arguments_later(route, b"\x80args", {argument: [0]})
+    session.arguments_later(route, record(), {argument: [0]})
     client.arrive(argument, BOOM)
     assert route.state == "DEAD"
-    assert session.arguments_now(b"\x80args", {argument: [0]}) is None
+    assert not session.resolver.resolve_now(record(), {argument: [0]})
     assert client.sent(messages.ACTOR_ARGUMENTS) == [[route.actor, None, BOOM]]
 
 
@@ -378,7 +376,7 @@ def test_a_pending_argument_costs_as_much_for_each_of_many(client: Client, kind:
             client.arrive(number, ONE)
         client.session.flush()
         client.session.outbox.messages.clear()
-        assert not client.session.held
+        assert not client.session.resolver.waiting
         return took
 
     small = min(seconds(500) for _ in range(3))

@@ -135,7 +135,7 @@ def test_two_executions_of_a_map_may_be_cut_differently(client: Client) -> None:
     """Found by simulation (seed 628): items of an abandoned map stayed for ever."""
     batch = client.submit_map(4)
     client.tasks.map_arrived(batch.first, 0, 2, b"ab")
-    client.tasks.abandon([batch], frozenset(), 4)
+    client.tasks.abandon([batch], frozenset())
     client.tasks.map_arrived(batch.first, 1, 3, b"bcd")
     assert not client.tasks.batches
     assert not client.results
@@ -159,7 +159,7 @@ def test_outcomes_of_an_abandoned_map_that_nobody_refers_to_are_given_up(
     results.update({bytes((number,)): b"v" for number in range(others)})
     for item in (1, 3):  # Outcomes of their own, as errors are.
         results[batch.first + item] = b"v"
-    client.tasks.abandon([batch], frozenset({3}), 4)
+    client.tasks.abandon([batch], frozenset({3}))
     assert list(client.references.garbage) == [batch.first + 1], "somebody refers to the last one"
     results.clear()
 
