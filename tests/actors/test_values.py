@@ -212,7 +212,7 @@ def test_a_slab_is_pinned_after_its_second_call(runtime: NodeThatGrants, values:
     for slab in (first, second):
         for number, call in enumerate(parts(slab)):
             assert values.load_arguments(call) == ((number,), {})
-    assert runtime.asked == [[first], [first], [second], [second]]
+    assert runtime.asked == [[first], [second]]
     values.look_through()
     values.load_arguments(parts(second)[0])
     values.look_through()

@@ -1,0 +1,194 @@
+"""A model of a node and its workers around one real Session, for tests of the lease policy.
+
+The model takes random steps. It asserts that no task is ever in two queues, that only leased
+workers get tasks, and that each task gets exactly one outcome. One step can be interrupted by an
+asynchronous exception; the model then calls mend() and repeats the step, as the client does.
+"""
+
+import random
+from collections import Counter
+from functools import partial
+
+import msgpack
+
+from tests.cluster.interrupting import interrupted_at, places_of
+from zray.protocol import frames, messages
+from zray.protocol.specs import TaskSpec
+from zray.session.session import Session
+
+ME, NODE = b"a-client", b"the-node"
+CANCELLED, CRASHED = b"\x02cancelled", b"\x02crashed"
+CPUS = 3
+
+
+def value_of(number):
+    return b"\x80%d" % number
+
+
+class LeaseCluster:
+    """One random run. `interruption` is (step, place, occurrence, by_profiler)."""
+
+    def __init__(self, seed, interruption=None, *, records_places=False):
+        self.rng = random.Random(seed)
+        self.session = Session(ME, NODE, lambda _what, _reason: CRASHED)
+        self.tasks, self.leases = self.session.tasks, self.session.tasks.leases
+        self.leases.capacity = {"CPU": CPUS * 10_000}
+        self.classes = [
+            self.tasks.declare(TaskSpec(b"f", "f", {"CPU": units}, 1, retries))
+            for units, retries in ((10_000, -1), (10_000, -1), (10_000, 0), (5_000, -1))
+        ]
+        self.requests, self.node_queue, self.workers = [], [], {}
+        """A worker's queue holds [first, next item, end] for each batch."""
+        self.arguments, self.finished = {}, Counter()
+        self.cancelled, self.may_crash = set(), set()
+        self.steps = self.started_workers = 0
+        self.interruption, self.records_places, self.places = interruption, records_places, []
+
+    def run(self, count):
+        """Take random steps, finish all tasks, and check their outcomes."""
+        steps = [self.submit] * 5 + [self.answer, self.finish_leased] * 4 + [self.finish_queued]
+        steps += [self.requeue, self.requeue, self.revoke, self.timer, self.kill, self.cancel]
+        for _ in range(count):
+            self.rng.choice(steps)()
+        while self.requests or self.node_queue or any(self.workers.values()):
+            for step in (self.answer, self.finish_leased, self.finish_queued):
+                step()
+        for _ in range(2):
+            self.act("sweep", self.leases.sweep)
+        for number in self.arguments:
+            found = self.session.results.get(number)
+            if found == CANCELLED or found == CRASHED:
+                assert number in (self.cancelled if found == CANCELLED else self.may_crash)
+                assert self.finished[number] == 0
+            else:
+                assert (found, self.finished[number]) == (value_of(number), 1), number
+        leases = self.leases
+        assert not (self.tasks.batches or self.tasks.cancelled or leases.waiting)
+        assert not (leases.held or leases.requested or self.workers)
+
+    def act(self, name, call):
+        """Run one event in the session, and deliver what it sends."""
+        self.steps += 1
+        if self.records_places:
+            by_profiler = self.records_places == "profiler"
+            self.places.append((self.steps, name, places_of(call, by_profiler=by_profiler)))
+        elif self.interruption and self.interruption[0] == self.steps:
+            _step, place, occurrence, by_profiler = self.interruption
+            interrupted_at(place, occurrence, call, by_profiler=by_profiler)
+            self.session.mend()
+            call()
+        else:
+            call()
+        self.session.flush()
+        self.session.check()
+        self._deliver()
+
+    def tell(self, sender, kind, *fields, payloads=()):
+        message = frames.unpack(frames.pack(kind, *fields, payloads=len(payloads)))
+        self.act(kind, partial(self.session.handle, sender, message, list(payloads)))
+
+    def _deliver(self):
+        outbox = self.session.outbox
+        for _version, kind, _count, *fields in map(frames.unpack, outbox.calls):
+            if kind == messages.LEASE:
+                self.requests.append(fields[0])
+            elif kind == messages.UNLEASE:
+                assert not self.workers.pop(fields[0]), "a busy worker was returned"
+        for peer, header, (payload,) in outbox.messages:
+            _version, kind, _count, *fields = frames.unpack(header)
+            if kind == messages.RUN:
+                _client, _class_number, _spec, first, _size, low, high, *_rest = fields
+                assert peer in self.workers, "a task went to a worker without a lease"
+                self.workers[peer].append([first, low, high])
+            else:
+                ((_class_number, first, _size, low, high, *_rest),) = fields[0]
+                self.node_queue += [(first, item) for item in range(low, high)]
+            for item in range(low, high):
+                assert msgpack.unpackb(payload)[item] == self.arguments[first + item]
+        for sent in (outbox.calls, outbox.messages, outbox.connections):
+            sent.clear()
+        queued = [first + item for first, item in self.node_queue]
+        queued += [number for worker in self.workers for number in self._numbers_at(worker)]
+        assert len(queued) == len(set(queued)), "a task is in two queues"
+
+    def _numbers_at(self, worker):
+        return [
+            first + item for first, low, high in self.workers[worker] for item in range(low, high)
+        ]
+
+    def _some_worker(self, *, busy=False):
+        workers = [worker for worker, queue in self.workers.items() if queue or not busy]
+        return self.rng.choice(workers) if workers else None
+
+    def _finish(self, sender, first, item):
+        self.finished[first + item] += 1
+        busy_us = self.rng.choice((50, 50, 200, 500, 500, 5000))
+        payloads = (msgpack.packb([value_of(first + item)]),)
+        self.tell(sender, messages.RESULTS, first, item, 1, False, busy_us, payloads=payloads)
+
+    # -- steps -----------------------------------------------------------------------------------
+
+    def submit(self):
+        task_class = self.rng.choice((*self.classes, *self.classes[:1] * 4))
+        for _ in range(self.rng.choice((1, 1, 1, 2, 5))):
+            arguments = b"\x80call %d" % len(self.arguments)
+            self.arguments[self.tasks.submit(task_class, arguments, None)] = arguments
+        self.act("flush", self.session.flush)
+
+    def answer(self):
+        if not self.requests:
+            return
+        worker = None
+        if len(self.workers) < CPUS and self.rng.random() < 0.8:
+            self.started_workers += 1
+            worker = b"work%04d" % self.started_workers
+            self.workers[worker] = []
+            if self.rng.random() < 0.1:
+                self.act("revoke", partial(self.leases.revoked, worker, busy=False))
+        is_revoked = worker is not None and self.rng.random() < 0.15
+        self.tell(NODE, messages.LEASED, self.requests.pop(0), worker, "", is_revoked)
+
+    def finish_leased(self):
+        if worker := self._some_worker(busy=True):
+            queue = self.workers[worker]
+            first, item, high = queue[0]
+            queue[0][1] += 1
+            if item + 1 == high:
+                del queue[0]
+            self._finish(worker, first, item)
+
+    def finish_queued(self):
+        for _ in range(min(len(self.node_queue), 6)):
+            self._finish(b"somebody", *self.node_queue.pop(0))
+
+    def requeue(self):
+        """A worker is stuck in its current task and requeues all tasks behind it."""
+        if worker := self._some_worker(busy=True):
+            running, *behind = queue = self.workers[worker]
+            first, item, high = running
+            requeued = [[first, item + 1, high]] * (item + 1 < high) + behind
+            queue[:] = [[first, item, item + 1]]
+            for row in requeued:
+                self.tell(worker, messages.GIVEN_BACK, *row)
+
+    def revoke(self):
+        if worker := self._some_worker():
+            self.act("revoke", partial(self.leases.revoked, worker, busy=self.rng.random() < 0.5))
+
+    def timer(self):
+        timer = self.rng.choice((self.leases.end_turn, self.leases.sweep))
+        self.act(timer.__name__, timer)
+
+    def kill(self):
+        if self.rng.random() < 0.4 and (worker := self._some_worker()):
+            for number in self._numbers_at(worker):
+                if self.tasks.batch_of(number).task_class.max_retries == 0:
+                    self.may_crash.add(number)
+            del self.workers[worker]
+            self.tell(NODE, messages.PROCESS_DIED, worker, "killed")
+
+    def cancel(self):
+        if pending := [number for number in self.arguments if number not in self.session.results]:
+            number = self.rng.choice(pending[-4:])
+            self.cancelled.add(number)
+            self.act("cancel", partial(self.session.cancel_unsent, number, CANCELLED))
