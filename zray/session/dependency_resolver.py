@@ -25,6 +25,7 @@ from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, return_number
 from zray.protocol.limits import COPIED_BYTES_MAX, COPIED_VALUE_BYTES_MIN
 from zray.protocol.packing import pack_bytes
 from zray.protocol.purposes import Purpose
+from zray.signals.steps import at_once
 
 from .actors import ActorCalls
 from .batches import MODE_MAP, TaskBatch, TaskClass
@@ -117,11 +118,9 @@ class WaitingTask:
         """Submit the task, unless it was cancelled."""
         resolver, number = self.resolver, self.number
         if number in resolver.tasks:
-            inputs = remote_inputs(self.record)
-            resolver.submitter.submit_numbered(
-                self.task_class, number, arguments, self.keep, inputs
-            )
-            resolver.tasks.pop(number, None)
+            ready = self.task_class, arguments, self.keep, remote_inputs(self.record)
+            add = partial(resolver.submitter.ready.__setitem__, number, ready)
+            at_once(add, partial(resolver.tasks.pop, number))
 
     def fail(self, error: bytes) -> None:
         """End the task with an error outcome."""

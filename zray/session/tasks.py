@@ -91,21 +91,6 @@ class Tasks:
             self._close(task_class)
         return number
 
-    def submit_numbered(
-        self,
-        task_class: TaskClass,
-        number: int,
-        arguments: bytes,
-        keep: object,
-        inputs: Sequence[ObjectId],
-    ) -> None:
-        """Submit a task whose number was taken earlier, while it waited for its arguments.
-
-        It leaves with close_ready(), together with those that became ready with it.
-        """
-        if number not in self.batches:  # Else whoever submitted it was cut off, and comes again.
-            self.ready[number] = task_class, arguments, keep, inputs
-
     def close_ready(self) -> None:
         """Make batches of the tasks that have become ready."""
         for first, tasks in self.ready.batches():
