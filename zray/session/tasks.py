@@ -18,6 +18,7 @@ from zray.protocol.ids import ObjectId, ProcessId, return_number
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORTH_A_WORKER_US
 from zray.protocol.packing import pack_bytes, packb
 from zray.protocol.specs import TaskSpec
+from zray.signals.steps import at_once
 
 from .batches import MODE_CALLS, TaskBatch, TaskClass
 from .outbox import Outbox
@@ -219,7 +220,7 @@ class Tasks:
         times: int = 0,
         then: Sequence[Callable[[], object]] = (),
     ) -> None:
-        """Send items to the node, for the time that says how often they were sent before."""
+        """Send the unfinished items of a range to the node; `times` counts earlier attempts."""
         retries = batch.task_class.max_retries
         left = retries if retries < 0 else max(0, retries - times)
         row: list[Any] = [batch.task_class.number, batch.first, batch.count, low, high, batch.mode]
@@ -228,8 +229,12 @@ class Tasks:
         noted.append(partial(setattr, batch, "target", None))
         if times:
             noted.append(partial(batch.resent.update, dict.fromkeys(range(low, high), times)))
-        payloads = (batch.payload,)
-        self.outbox.message(self.node, messages.SUBMIT, [row], payloads=payloads, then=noted)
+        rows = [row]
+        if batch.done.find(1, low, high) >= 0:  # One message, so that no exception splits them.
+            spans = ((max(start, low), min(end, high)) for start, end in batch.missing())
+            rows = [[*row[:3], start, end, *row[5:]] for start, end in spans if start < end]
+        payloads = (batch.payload,) * len(rows)
+        self.outbox.message(self.node, messages.SUBMIT, rows, payloads=payloads, then=noted)
 
     # -- outcomes ----------------------------------------------------------------------------
 
@@ -410,19 +415,29 @@ class Tasks:
                 packb(calls[low:]),
                 batch.keep,
             )
-            rest = self.batches.setdefault(rest.first, rest)
-            batch.count, batch.payload, batch.done = low, packb(calls[:low]), batch.done[:low]
+            at_once(
+                partial(self.batches.__setitem__, rest.first, rest),
+                partial(setattr, batch, "count", low),
+                partial(setattr, batch, "payload", packb(calls[:low])),
+                partial(setattr, batch, "done", batch.done[:low]),
+            )
             if batch.done.find(0) < 0:
                 self._finish(batch)
         else:
             rest = batch
             self.leases.finished(batch)
             rest.sent, rest.target = False, None  # From here on mend() would send it.
-        for item in range(rest.count) if self.cancelled else ():
-            if (found := self.cancelled.pop(rest.first + item, None)) is not None:
-                self.failed(rest, item, found)
-        for start, end in [] if rest.sent else list(rest.missing()):
-            self.enqueue(rest, start, end)
+        if not rest.sent:
+            self._requeue(rest)
+
+    def _requeue(self, batch: TaskBatch) -> None:
+        """Send an unsent batch to the node, without the tasks that were cancelled at a worker."""
+        for item in range(batch.count) if self.cancelled else ():
+            if (found := self.cancelled.get(batch.first + item)) is not None:
+                self.failed(batch, item, found)
+                self.cancelled.pop(batch.first + item, None)
+        if batch.done.find(0) >= 0:
+            self.enqueue(batch, 0, batch.count)
 
     def unfinished(self) -> list[list[int]]:
         """Return [first, low, high] of everything the node should have: for RECONCILE."""
@@ -448,7 +463,7 @@ class Tasks:
             if batch.done.find(0) < 0:
                 self._finish(batch)
             elif not batch.sent and batch.first not in self.leases.waiting:
-                self.enqueue(batch, 0, batch.count)
+                self._requeue(batch)
         self.leases.mend()
 
     # -- for people and tests ----------------------------------------------------------------
