@@ -111,6 +111,8 @@ class WorkerLeases:
         self._pause = self._backoff = _BACKOFF_MIN
         """So many admitted submissions pass before the next request."""
         self._revoked_early: set[ProcessId] = set()
+        self._declined: ProcessId | None = None
+        """The worker of the last grant, if that was returned unused."""
 
     # -- the policy ------------------------------------------------------------------------------
 
@@ -257,6 +259,9 @@ class WorkerLeases:
 
     def granted(self, shape: Shape, worker: ProcessId | None, *, is_revoked: bool) -> None:
         """LEASED: the node has granted a worker, or refused with None."""
+        if worker and worker == self._declined and shape not in self.requested:
+            return  # An exception interrupted this message after the lease was returned.
+        self._declined = None
         self.requested.pop(shape, None)
         if worker is None:
             self._pause = self._backoff
@@ -272,7 +277,9 @@ class WorkerLeases:
         self._submit_waiting()
         unused = self.held.get(worker or b"")
         if unused is not None and not unused.batches and (unused.is_revoked or self._pause):
-            self._release(unused)
+            declined = partial(setattr, self, "_declined", worker)
+            released = partial(self.held.pop, unused.worker)
+            self._outbox.call(messages.UNLEASE, worker, then=(released, declined))
 
     def _submit_waiting(self) -> None:
         for batch in list(self.waiting.values()):
