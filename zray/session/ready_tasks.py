@@ -9,9 +9,11 @@ Never   forgets a task by itself: whoever is cut off while it makes a batch come
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import repeat
 
 from zray.protocol.ids import ObjectId
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX
+from zray.signals.steps import run_all
 
 from .batches import TaskClass
 
@@ -45,8 +47,7 @@ class ReadyTasks(dict[int, ReadyTask]):
 
     def left(self, first: int, count: int) -> None:
         """So many tasks from this one on are in a batch."""
-        for number in range(first, first + count):
-            self.pop(number, None)
+        run_all(map(self.pop, range(first, first + count), repeat(None)))  # Atomic.
 
 
 class HeldNumbers:
