@@ -57,14 +57,14 @@ class LeaseCluster:
             self.act("sweep", self.leases.sweep)
         for number in self.arguments:
             found = self.session.results.get(number)
-            if found == CANCELLED or found == CRASHED:
+            if found in (CANCELLED, CRASHED):
                 assert number in (self.cancelled if found == CANCELLED else self.may_crash)
                 assert self.finished[number] == 0
             else:
                 assert (found, self.finished[number]) == (value_of(number), 1), number
-        leases = self.leases
-        assert not (self.tasks.batches or self.tasks.cancelled or leases.waiting)
-        assert not (leases.held or leases.requested or self.workers)
+        tasks, leases = self.tasks, self.leases
+        left = tasks.batches, tasks.cancelled, leases.waiting, leases.held, leases.requested
+        assert not any((*left, self.workers))
 
     def act(self, name, call):
         """Run one event in the session, and deliver what it sends."""
@@ -94,17 +94,17 @@ class LeaseCluster:
                 self.requests.append(fields[0])
             elif kind == messages.UNLEASE:
                 assert not self.workers.pop(fields[0]), "a busy worker was returned"
-        for peer, header, (payload,) in outbox.messages:
+        for peer, header, payloads in outbox.messages:
             _version, kind, _count, *fields = frames.unpack(header)
-            if kind == messages.RUN:
-                _client, _class_number, _spec, first, _size, low, high, *_rest = fields
-                assert peer in self.workers, "a task went to a worker without a lease"
-                self.workers[peer].append([first, low, high])
-            else:
-                ((_class_number, first, _size, low, high, *_rest),) = fields[0]
-                self.node_queue += [(first, item) for item in range(low, high)]
-            for item in range(low, high):
-                assert msgpack.unpackb(payload)[item] == self.arguments[first + item]
+            rows = [fields[3:7]] if kind == messages.RUN else [row[1:5] for row in fields[0]]
+            for (first, _size, low, high), payload in zip(rows, payloads, strict=True):
+                if kind == messages.RUN:
+                    assert peer in self.workers, "a task went to a worker without a lease"
+                    self.workers[peer].append([first, low, high])
+                else:
+                    self.node_queue += [(first, item) for item in range(low, high)]
+                for item in range(low, high):
+                    assert msgpack.unpackb(payload)[item] == self.arguments[first + item]
         for sent in (outbox.calls, outbox.messages, outbox.connections):
             sent.clear()
         queued = [first + item for first, item in self.node_queue]

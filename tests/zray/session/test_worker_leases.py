@@ -1,7 +1,10 @@
 """Tests the lease policy by feeding events to Tasks and reading its outbox."""
 
+from functools import partial
+
 import pytest
 
+from tests.cluster.interrupting import interrupted_at, places_of
 from tests.lease_cluster import LeaseCluster
 from tests.outbox import taken
 from tests.task_client import ERROR, ONE, TWO, WORKER, Client
@@ -286,8 +289,16 @@ def test_an_early_revocation_applies_to_one_lease_of_that_worker(client):
     client.lease(WORKER)
     assert not client.leases.turn_runs
     for is_returned in (True, False):
+        client.leases.requested[client.plain.shape] = None
         client.grant(OTHER)
         assert client.sent(messages.UNLEASE) == [[OTHER]] * is_returned
+
+
+def test_a_repeated_grant_does_not_revive_a_returned_lease(client):
+    client.tasks.cancel(client.request().first, ERROR)
+    for _ in range(2):  # The client handles an interrupted message again.
+        client.grant(WORKER, is_revoked=True)
+    assert client.sent(messages.UNLEASE) == [[WORKER]]
 
 
 def test_the_second_sweep_returns_an_unused_lease(client):
@@ -366,6 +377,27 @@ def test_a_cancelled_task_is_not_requeued(client, low, worker_has_replied):
     assert client.tasks.cancelled == {}
 
 
+@pytest.mark.parametrize("by_profiler", [False, True])
+@pytest.mark.parametrize("low", [0, 1], ids=["whole batch", "tail"])
+def test_an_interrupted_requeue_sends_each_uncancelled_task_once(low, by_profiler):
+    def prepare():
+        client = Submitter()
+        client.lease(WORKER)
+        first = client.submit(4, client.function(10)).first
+        client.tasks.cancel(first + 2, ERROR)
+        return client, first, partial(client.tasks.given_back, WORKER, first, low, 4)
+
+    for place, count in places_of(prepare()[-1], by_profiler=by_profiler).items():
+        for occurrence in range(1, count + 1):
+            client, first, event = prepare()
+            interrupted_at(place, occurrence, event, by_profiler=by_profiler)
+            client.tasks.mend()
+            event()
+            assert client.queued_at_node() == [first, first + 1, first + 3][low:], place
+            assert client.results[first + 2] == ERROR
+            client.tasks.check()
+
+
 # -- worker death --------------------------------------------------------------------------------
 
 
@@ -398,9 +430,9 @@ def test_each_task_gets_exactly_one_outcome_in_random_runs():
 def test_an_asynchronous_exception_at_any_point_loses_and_repeats_no_task(hook):
     """The test interrupts each kind of event at the first and last visit of each place."""
     interruptions = {}
-    for seed in range(12):
+    for seed in range(24):
         recorded = LeaseCluster(seed, records_places=hook)
-        recorded.run(50)
+        recorded.run(80)
         for step, event, places in recorded.places:
             for place, count in places.items():
                 for occurrence in {1, count}:
@@ -410,7 +442,7 @@ def test_an_asynchronous_exception_at_any_point_loses_and_repeats_no_task(hook):
     failures = {}
     for (event, place, _is_last), (seed, interruption) in interruptions.items():
         try:
-            LeaseCluster(seed, interruption).run(50)
+            LeaseCluster(seed, interruption).run(80)
         except Exception as error:
             failures[messages.NAMES.get(event, event), place] = seed, interruption[0], repr(error)
     assert not failures, "\n".join(map(str, failures.items()))
