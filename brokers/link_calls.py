@@ -423,7 +423,7 @@ def _from_worker(cluster: ClusterParts, _peer: bytes, worker: bytes, packed: byt
         return  # It was given back, or its death was told of, while this was on its way.
     told = _inside(packed)
     if told[1] in WORK_MAIL:
-        MAIL_RULES[told[1]](cluster.node, process, told, [])
+        MAIL_RULES[told[1]](cluster.node, process, [], *told[frames.FIELDS])
     elif told[1] in WORK_CALLS:
         cluster.node.told_rules[told[1]](worker, *told[3:])
     else:
