@@ -421,11 +421,11 @@ def _from_worker(cluster: ClusterParts, _peer: bytes, worker: bytes, packed: byt
     process = cluster.borrowed.get(worker)
     if process is None:
         return  # It was given back, or its death was told of, while this was on its way.
-    told = _inside(packed)
-    if told[1] in WORK_MAIL:
-        MAIL_RULES[told[1]](cluster.node, process, [], *told[3:])
-    elif told[1] in WORK_CALLS:
-        cluster.node.told_rules[told[1]](worker, *told[3:])
+    _version, kind, _payload_count, *fields = _inside(packed)
+    if kind in WORK_MAIL:
+        MAIL_RULES[kind](cluster.node, process, [], *fields)
+    elif kind in WORK_CALLS:
+        cluster.node.told_rules[kind](worker, *fields)
     else:
         raise BreachError("FROM_WORKER of something else than its work")
 
