@@ -20,9 +20,6 @@ from .parts import parts_of
 from .work import TaskClass
 from .worker import Worker
 
-Call = bytes | tuple[Any]
-"""A packed argument record, or an immutable item of a map."""
-
 
 class WorkerExitError(BaseException):
     """A task has called sys.exit(): the worker ends, as if it had crashed."""
@@ -47,10 +44,10 @@ class TaskCalls:
         self._yielded: list[Any] = []
         """By the generator that runs, of a task with several returns."""
 
-    def run_one(self, running: Execution, task_class: TaskClass, data: Call) -> bytes:
+    def run_one(self, running: Execution, task_class: TaskClass, data: bytes) -> bytes:
         """Run a task of one return."""
         try:
-            args, kwargs = self._arguments(task_class, data)
+            args, kwargs = self.values.load_arguments(data, task_class.writable)
             if task_class.retry_types is None:
                 value = invoke(task_class.function, args, kwargs)
             else:
@@ -59,16 +56,11 @@ class TaskCalls:
         except BaseException as error:
             return self.failed(running, error)
 
-    def _arguments(self, task_class: TaskClass, data: Call) -> tuple[Any, dict[str, Any]]:
-        if isinstance(data, tuple):
-            return data, {}
-        return self.values.load_arguments(data, task_class.writable)
-
     def _retrying(
         self,
         running: Execution,
         task_class: TaskClass,
-        data: Call,
+        data: bytes,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
@@ -83,7 +75,7 @@ class TaskCalls:
                     raise
             attempts -= 1 if attempts > 0 else 0
             # Fresh ones: the failed try may have changed its arguments.
-            args, kwargs = self._arguments(task_class, data)
+            args, kwargs = self.values.load_arguments(data, task_class.writable)
 
     def _call(
         self,
@@ -107,7 +99,7 @@ class TaskCalls:
         self._yielded = []
         return parts_of(value, returns, f"task {running.name}", yielded=self._yielded)
 
-    def run_many(self, running: Execution, task_class: TaskClass, data: Call) -> list[bytes]:
+    def run_many(self, running: Execution, task_class: TaskClass, data: bytes) -> list[bytes]:
         """Run a task of none, several, or streamed returns."""
         returns = task_class.returns
         client, number = running.client, running.number
@@ -115,7 +107,7 @@ class TaskCalls:
         value: Any = self._yielded
         failed: list[bytes] = []
         try:
-            args, kwargs = self._arguments(task_class, data)
+            args, kwargs = self.values.load_arguments(data, task_class.writable)
             if task_class.retry_types is None:
                 value = self._call(running, task_class, args, kwargs)
             else:

@@ -206,11 +206,11 @@ class TaskRunner:
             return error
 
     def _load_items(self, work: TaskRange) -> Sequence[Any]:
-        """Return a tuple of items that can run in bulk, or a task_calls.Call for each item."""
+        """Return a tuple of items that can run in bulk, or a list of their packed arguments."""
         task_class = work.task_class
         items = self.values.load_items(work.payload)
         is_bulk = not task_class.runs_singly and task_class.retry_types is None
-        return items if is_bulk else [(item,) for item in items]
+        return items if is_bulk else [blob.to_bytes(blob.encode((item,))) for item in items]
 
     @property
     def keeps_items(self) -> bool:
@@ -292,9 +292,7 @@ class TaskRunner:
         returns = task_class.returns
         step = self._current = Step(work, running, low, high, started)
         outcomes = step.outcomes
-        run_one = self.calls.run_one
-        if work.mode != MODE_MAP:
-            step.calls = calls
+        run_one, step.calls = self.calls.run_one, calls
         notes = self._notes_for(work, low)
         try:
             for item in range(low, high):

@@ -239,16 +239,16 @@ class Client(Sender):
                 self.before_wait()
             if self.on_blocked is None and (timeout_s is None or timeout_s >= _LOOK_S):
                 if any(self.unsent):
-                    self.flush_in_turn()
+                    self.flush()
                 return self._wait(ready, deadline, only)
             if self.on_blocked is not None or any(self.unsent):
                 self.flush()
-            return self._wait_in_turn(ready, timeout_s, deadline, first, only)
+            return self._wait_and_report(ready, timeout_s, deadline, first, only)
         except BaseException:
             self.put_right()
             raise
 
-    def _wait_in_turn(
+    def _wait_and_report(
         self,
         ready: Callable[[], bool],
         timeout_s: float | None,
@@ -289,17 +289,10 @@ class Client(Sender):
         self, ready: Callable[[], bool], deadline: float | None, only: Key | None = None
     ) -> bool:
         turns = self.turns
-        if (turns.waiting or turns.in_turn) and self.on_blocked is None and not self.inbox_loop:
-            turns.comes()
         try:
             while True:
-                if not turns.in_turn:
-                    if self.left_unsent:
-                        self.flush()
-                    if self.io_lock.acquire(False):
-                        is_ready = self._read_until(ready, deadline)
-                        if is_ready is not None:
-                            return is_ready
+                if self.io_lock.acquire(False):
+                    return self._read_until(ready, deadline)
                 if self.check_interrupt is not None:
                     self.check_interrupt()
                 if self.background.serves:
@@ -307,38 +300,26 @@ class Client(Sender):
                 left = 0.2 if deadline is None else deadline - time.monotonic()
                 if left <= 0:
                     return ready()
-                turns.wait(
-                    only,
-                    min(left, 0.2),
-                    lambda: ready() or not (turns.in_turn or self.io_lock.locked()),
-                )
+                turns.wait(only, min(left, 0.2), lambda: ready() or not self.io_lock.locked())
                 if ready():
                     return True
         finally:
-            others_wait = bool(turns.waiting or turns.in_turn)
-            if others_wait or self.inbox_loop is not None or any(self.session.served):
-                self._leaves(others_wait)
+            if turns.waiting or self.inbox_loop is not None or any(self.session.served):
+                self._hand_over_reading()
 
-    def _leaves(self, others_wait: bool) -> None:
-        """This thread has what it waited for: see to it that what others wait for is read."""
-        is_back_soon = others_wait and self.turns.leaves()
-        # Also after a wait that another thread's reading has ended: that one may have gone.
-        if not (is_back_soon or self.io_lock.locked() or (others_wait and self.turns.pass_on())):
+    def _hand_over_reading(self) -> None:
+        """Find another reader. The thread whose reading has ended this wait may have left too."""
+        if not (self.io_lock.locked() or self.turns.pass_on()):
             if self.inbox_loop is not None:
                 self.inbox_loop.released()
             else:
                 self._nobody_reads()
 
-    def _read_until(self, ready: Callable[[], bool], deadline: float | None) -> bool | None:
-        """Read, as the one thread that holds the lock for it, which is free at the end.
-
-        Returns ready(), or None where others go on first, in turn: the last of them reads.
-        """
+    def _read_until(self, ready: Callable[[], bool], deadline: float | None) -> bool:
+        """Read messages until ready() or the deadline, then release the lock for reading."""
         self.reads += 1
         try:
             while not ready():
-                if self.turns.in_turn and not self.inbox.arrived:
-                    return None
                 if self.closed or self.node_died is not None:
                     self.check_usable()
                 if self.check_interrupt is not None:
@@ -626,7 +607,6 @@ class Client(Sender):
             if not self.thread.is_alive():
                 self.background.read_lifeline()  # What tasks printed last.
         self._dismiss_waiters()
-        self.turns.close()
         self.objects.kept_views.clear()  # The node would retain their extents.
         self.objects.close()
         self.lifeline.close()

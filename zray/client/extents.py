@@ -65,18 +65,14 @@ class Extents:
         """By size: with so few idle extents left more are asked for. The more go round the more
         first touches there are, so it begins with none, and grows where the answer comes late."""
 
-    def take_idle(self, nbytes: int, *, waits: bool = True) -> tuple[int, int, bool] | None:
+    def take_idle(self, nbytes: int) -> tuple[int, int, bool] | None:
         """Return what take() does, but None where none is idle: the node lends some ahead.
 
         What else this thread has taken stays its own.
-
-        Args:
-            nbytes: how many are wanted.
-            waits: for the node's answer, where it has been asked.
         """
         wanted = _in_pages(nbytes)
         if not self._cache.get(wanted):
-            self.hear_ahead(waits=waits)
+            self.hear_ahead(waits=False)
         with self._client.lock:
             found = self._pop(wanted)
             if found is None:

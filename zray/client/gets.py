@@ -41,8 +41,8 @@ _REFUSALS_S = 10.0
 _WAITING_MANY = 64
 _LOOK_MAX = 16
 """So many messages are read for who awaits one: its loop has other work, too."""
-_FEW, _EARLY = 8, 64
-"""From so many values on C code looks at them together; so many are read while others are made."""
+_FEW = 8
+"""From so many values on C code looks at them together."""
 _kind_of = itemgetter(0)
 _loads = pickle.loads
 _sessions = itertools.count()
@@ -191,34 +191,31 @@ class Gets(Client):
         self, refs: Sequence[Ref], timeout_s: float | None, *, writable: bool = False
     ) -> list[Any]:
         """Wait for all and return their values in order, or raise the first error at once."""
-        results, values = self.results, list[Any]()
+        results = self.results
         keys = [ref.key for ref in refs]
         for key in keys:
             found = results.get(key)
             if found is None or found[0] == _ELSEWHERE:
-                is_early = timeout_s is None and not writable and self.on_blocked is None
-                if self._await_all(keys, timeout_s, values if is_early else None):
-                    self.waited_for_all(len(keys))
+                if self._await_all(keys, timeout_s):
                     break
                 return self._get_spilled(keys, timeout_s, writable=writable)
-        left = keys[len(values) :] if values else keys
-        inline = None if writable or len(left) < _FEW else self._inline_values(left)
+        inline = None if writable or len(keys) < _FEW else self._inline_values(keys)
         if inline is not None:
-            return values + inline
+            return inline
         value = self.objects.value
         try:
-            return values + [
+            return [
                 _loads(found)
                 if (found := results[key])[0] == _PICKLE and not writable
                 else value(key, found, writable=writable)
                 if found[0] != _ERROR
                 else self._raise_first(keys)
-                for key in left
+                for key in keys
             ]
         except errors.ZrayError:
             raise
         except Exception:
-            for key in left:
+            for key in keys:
                 value(key, results[key], writable=writable)  # As in get_one().
             raise
 
@@ -260,15 +257,10 @@ class Gets(Client):
             del refs[position]
         return ready, refs
 
-    def _await_all(self, keys: list[Key], timeout_s: float | None, early: list[Any] | None) -> bool:
+    def _await_all(self, keys: list[Key], timeout_s: float | None) -> bool:
         """Wait until all have an outcome, or raise the first error.
 
         Returns False, at once, where some are elsewhere: they are read one by one.
-
-        Args:
-            keys: of all.
-            timeout_s: None: for ever.
-            early: gets the values of the first ones meanwhile; None: these wait as well.
         """
         results = self.results
         with self._alarm(partial(frozenset, keys)) as alarm:
@@ -278,31 +270,10 @@ class Gets(Client):
                 self._raise_first(keys)
             if _ELSEWHERE in kinds:
                 return False
-            if early is not None and len(keys) > _EARLY:
-                self._read_early(keys, early, alarm)
-            self.await_keys(keys[len(early) :] if early else keys, timeout_s, alarm=alarm)
+            self.await_keys(keys, timeout_s, alarm=alarm)
             if alarm.rang():
-                if early:
-                    early.clear()  # The error's frames would keep them.
                 self._raise_first(keys)
         return True
-
-    def _read_early(self, keys: list[Key], values: list[Any], alarm: Alarm) -> None:
-        """Add the first values while the others are being made: afterwards the workers are idle.
-
-        It ends where something else moves only while this thread reads messages, and at values in
-        shared memory, which could not make room for later ones.
-        """
-        self.locate(keys, Purpose.GET)
-        while len(values) + _EARLY < len(keys) and not any(self.session.served):
-            part = keys[len(values) : len(values) + _EARLY]
-            inline = self._inline_values(part) if part[-1] in self.results else None
-            if inline is None:
-                self.await_keys(part, None, alarm=alarm)
-                inline = None if alarm.rang() else self._inline_values(part)
-            if inline is None:
-                return
-            values += inline
 
     def await_next(self, ref: R, others: list[R]) -> R:
         """Wait for a ref and return it; or return another one that has failed meanwhile."""

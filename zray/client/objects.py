@@ -175,9 +175,9 @@ class Objects:
             raise
         return offset, extent_bytes
 
-    def idle(self, nbytes: int, *, waits: bool = True) -> tuple[int, int] | None:
+    def idle(self, nbytes: int) -> tuple[int, int] | None:
         """Return an extent that lies idle here; None: there is none, or no memory for it."""
-        found = self.extents.take_idle(nbytes, waits=waits)
+        found = self.extents.take_idle(nbytes)
         if found is None:
             return None
         offset, extent_bytes, fresh = found
@@ -203,7 +203,7 @@ class Objects:
             return  # An item of a map may be.
         try:
             segment = self.segment
-            extent = self.idle(INLINE_BYTES_MAX, waits=False)
+            extent = self.idle(INLINE_BYTES_MAX)
         except errors.ObjectStoreFullError:
             return  # This process can't map the store now. Messages do as well.
         if extent is not None:

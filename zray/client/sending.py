@@ -14,7 +14,6 @@ from functools import partial
 from zray.client.background import Background
 from zray.client.inbox_loop import InboxLoop
 from zray.client.questions import Questions
-from zray.client.turns import Turns
 from zray.net.calls import Calls
 from zray.net.edges import Edges
 from zray.net.wake import Wake
@@ -23,9 +22,6 @@ from zray.session.routes import ActorRoute
 from zray.session.session import Session
 from zray.signals.locks import OwnLock, StateLock
 from zray.signals.steps import called, run_all
-
-_EACH_ONCE_MAX = 8
-"""Of more calls each is worth less than what it costs to send it alone."""
 
 
 class Sender:
@@ -40,7 +36,6 @@ class Sender:
     background: Background
     inbox_loop: InboxLoop | None
     questions: Questions
-    turns: Turns
     node_lost: Callable[[str], None]
 
     def __init__(self) -> None:
@@ -53,12 +48,6 @@ class Sender:
         """In a worker: turns finished work into messages, while the session is locked."""
         self.waits_for_each = False
         """A thread has waited for one outcome: it will, it seems, wait for what it submits next."""
-        self._calls_again = False
-        """An actor was called while it had another call, since waited_for_all()."""
-        self._calls_each_once = False
-        """None was between the last two waits."""
-        self.left_unsent = False
-        """A thread has left it to the others to send what it waits for."""
         self.forwarded: list[bytes] = []
         """FORWARDs for processes of other nodes, of the flush that is under way."""
 
@@ -72,7 +61,6 @@ class Sender:
         if send_lock._is_owned():
             self.background.arm()  # A finalizer or handler has come while this thread sends.
             return
-        self.left_unsent = False
         session, lock = self.session, self.lock
         outbox, references = session.outbox, session.references
         # As "with" does, for less: this is in the way of each call.
@@ -179,21 +167,13 @@ class Sender:
         except OSError as error:
             self.node_lost(f"its socket is closed ({error})")
 
-    def flush_in_turn(self) -> None:
-        """Send what a thread is about to wait for; where others go on next, the last one does."""
-        if self.turns.in_turn:
-            self.left_unsent = True
-            self.background.arm_late()  # Should this thread not wait after all.
-        else:
-            self.flush()
-
     def submitted(self) -> None:
         """Something was added: send it now, or let it wait a moment for company."""
         session = self.session
         tasks = session.tasks
         if self.waits_for_each and (tasks.leases.held or not tasks.batches):
             self.waits_for_each = False
-            self.flush_in_turn()
+            self.flush()
         elif session.outbox.messages:  # A batch is full: more of them are to come, it seems.
             self.flush()
             self.background.is_stream = True
@@ -211,22 +191,8 @@ class Sender:
             route.streams_on()
             self.flush()
         elif len(route.pending) > 1:
-            self._calls_again = True
             if self.waits_for_each or self.session.outbox.messages or not self.background.armed:
                 self.submitted()
         else:
             route.together = route.together_min
-            if self._calls_each_once and not self._calls_again:
-                self.flush_in_turn()
-            else:
-                self.submitted()
-
-    def waited_for_all(self, count: int) -> None:
-        """A thread has waited for several outcomes together.
-
-        Where it had called each of a few actors once, as those of a simulation's step, it does so
-        again, it seems: each begins while the next one is called, and the background thread need
-        not look after calls that linger. That took a tenth of a round of two actors.
-        """
-        self._calls_each_once = count <= _EACH_ONCE_MAX and not self._calls_again
-        self._calls_again = False
+            self.submitted()

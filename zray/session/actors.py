@@ -11,8 +11,6 @@ Never   decides whether an actor restarts: the node does.
 
 from collections import deque
 from collections.abc import Sequence
-from itertools import chain
-from operator import attrgetter
 from typing import Any
 
 from zray.protocol import messages, outcome
@@ -41,9 +39,6 @@ from .references import Key, References
 from .routes import ALIVE, CALLS_TOGETHER, CALLS_TOGETHER_FAR, DEAD, ActorCall, ActorRoute
 
 _ALL = slice(None)
-_FEW = 16
-"""More replies are worth a look at all of them together."""
-_returns_of, _arguments_of = attrgetter("returns"), attrgetter("arguments")
 _WITH_OBJECTS = bytes([outcome.RECORD])
 NOTHING_LOST = -1
 """In place of the last call that had begun: the next life knows what came of each."""
@@ -305,8 +300,6 @@ class ActorCalls:
         """REPLIES: outcomes by object number."""
         references, by_number, results = self.references, self.by_number, self.references.results
         plain = not (special or references.dropped or references.publish or references.doubtful)
-        if plain and len(numbers) > _FEW and self._replied_together(numbers, outcomes):
-            return
         for number, found in zip(numbers, outcomes, strict=True):
             task = number & TASK_NUMBER_MAX
             route = by_number.get(task)
@@ -334,24 +327,6 @@ class ActorCalls:
                 self._not_again(route, task)
         if plain and any(references.waiting):
             references.news.extend(numbers)
-
-    def _replied_together(self, numbers: list[int], outcomes: list[bytes]) -> bool:
-        """Do as replied() does, where all are plain results of one actor; False: they are not."""
-        route = self.by_number.get(numbers[0])
-        if route is None or route.resent:
-            return False
-        pending = route.pending
-        try:
-            calls = list(map(pending.__getitem__, numbers))
-        except KeyError:
-            return False
-        if max(map(_returns_of, calls)) > 1 or not len(set(numbers)) == len(calls) == len(outcomes):
-            return False
-        self.references.results.update(zip(numbers, outcomes, strict=True))
-        self.references.heard(numbers)
-        route.pending_bytes -= sum(map(len, filter(None, map(_arguments_of, calls))))
-        run_all(chain(map(pending.pop, numbers), map(self.by_number.pop, numbers)))
-        return True
 
     def _not_again(self, route: ActorRoute, number: int) -> None:
         """The reply to a call that was to be sent again has come after all."""

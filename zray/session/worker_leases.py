@@ -225,13 +225,10 @@ class WorkerLeases:
             held, told = references.transfer(lease.worker, keys - lease.transferred)
             lease.transferred = keys
             steps += told
-        fields = (references.process, task_class.number, spec, batch.first, batch.count)
+        items = (batch.first, batch.count, 0, batch.count, batch.mode)
+        fields = (references.process, task_class.number, spec, *items, (), held)
         self._outbox.message(
-            lease.worker,
-            messages.RUN,
-            *(*fields, 0, batch.count, batch.mode, (), held),
-            payloads=(batch.payload,),
-            then=steps,
+            lease.worker, messages.RUN, *fields, payloads=(batch.payload,), then=steps
         )
 
     # -- events ----------------------------------------------------------------------------------
