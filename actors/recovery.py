@@ -548,16 +548,6 @@ class Recovery:
             self._name(unknown)
             self._inputs.update(self._workplace.values.bring(unknown))
 
-    def _release_inputs(self) -> None:
-        """Release the arguments that a checkpoint covers, except those still being fetched.
-
-        The node's reply to such a fetch names an extent that is valid only under this reference.
-        The queued call would take a new reference and could then read that stale extent.
-        """
-        located = self._references.located
-        released = [object_id for object_id, key in self._inputs.items() if key not in located]
-        self._runtime.garbage.extend([self._inputs.pop(object_id) for object_id in released])
-
     def answer_again(self, call: ActorCall) -> bool:
         """A caller asks for what a former life had told it, or was about to; False: none had."""
         answers = self._answers.get(call.client, {})
@@ -641,7 +631,8 @@ class Recovery:
             self._journal.start_at(known.begin_at(begin, self._journal.start))
             self._cells = self._journal.cells
             self._held = list(encoded.refs)
-            self._release_inputs()
+            self._runtime.garbage.extend(self._inputs.values())
+            self._inputs.clear()
             self.written.clear()
             del self._digests[:]
             self._nbytes, self._busy_s = 0, 0.0

@@ -19,6 +19,7 @@ from zray.protocol.specs import ActorSpec, TaskSpec
 from . import lost_objects
 from .commands import cancel
 from .objects.allocator import Extent
+from .objects.sharing import LocateTicket
 from .processes.jobs import JOB_VARIABLE
 from .processes.peers import Process
 
@@ -237,12 +238,16 @@ def _transfer(
     objects.transfer(process.identity, receiver, identities)
 
 
-def _locate(node: NodeParts, process: Process, identities: list[ObjectId], purpose: int) -> None:
+def _locate(
+    node: NodeParts, process: Process, identities: list[ObjectId], purpose: int, ticket: int
+) -> None:
     objects = node.objects
     if not objects.knows(identities) and node.not_yet(
-        process, messages.LOCATE, identities, purpose
+        process, messages.LOCATE, identities, purpose, ticket
     ):
         return
+    # A command, because answers that are already queued must keep the earlier ticket.
+    objects.commands.append(LocateTicket(process.identity, ticket))
     objects.locate(process.identity, identities, purpose)
 
 

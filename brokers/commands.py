@@ -77,7 +77,12 @@ def perform_objects(node: NodeParts) -> None:
                 continue
             if command.process == sharing.TAKEOVER:
                 continue  # Who is to have it looks for it when the home asks again.
-            located.setdefault(command.process, []).append((command.object, command.outcome))
+            asker = node.post.process_of(command.process)
+            row = (command.object, command.outcome, asker.locate_ticket if asker else 0)
+            located.setdefault(command.process, []).append(row)
+        elif isinstance(command, sharing.LocateTicket):
+            if (asker := node.post.process_of(command.process)) is not None:
+                asker.locate_ticket = max(asker.locate_ticket, command.ticket)
         elif type(command) in _PERFORM:
             _PERFORM[type(command)](node, command)
         else:

@@ -38,6 +38,14 @@ class Locate:
 
 
 @define
+class LocateTicket:
+    """Stamp the Locate commands for a process from here on with this ticket of its LOCATE."""
+
+    process: ProcessId
+    ticket: int
+
+
+@define
 class FreeExtent:
     """Nobody can read this extent any more."""
 
@@ -202,6 +210,7 @@ class Absent:
 
 Command = (
     Locate
+    | LocateTicket
     | FreeExtent
     | DeleteSpilled
     | Restore

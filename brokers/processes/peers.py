@@ -27,6 +27,7 @@ class Process:
         "is_done",
         "knows_job",
         "lifeline",
+        "locate_ticket",
         "pid",
         "role",
         "said_goodbye",
@@ -48,6 +49,7 @@ class Process:
         self.is_done = False
         """It has said that all it had submitted has an outcome."""
         self.dropped_lines = 0
+        self.locate_ticket = 0
         self.knows_job = False
         """A worker that was told where its job imports from."""
 

@@ -269,7 +269,7 @@ class Node:
             self.objects.release(process, [], unknown)
             return
         assert kind == messages.LOCATED
-        for identity, found in rows:
+        for identity, found, _ticket in rows:
             receiver.awaited.discard(identity)
             receiver.told[identity] = found
 

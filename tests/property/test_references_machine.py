@@ -127,7 +127,7 @@ class ReferencesMachine(RuleBasedStateMachine):
             elif isinstance(command, sharing.Locate):
                 (client,) = (each for each in self.clients if each.process == command.process)
                 assert command.outcome != LOST, "what is held was said to be gone"
-                client.references.found(command.object, command.outcome)
+                client.references.found(command.object, command.outcome, 1 << 40)
 
     # -- making -----------------------------------------------------------------------------------
 

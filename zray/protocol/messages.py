@@ -95,7 +95,7 @@ MAP_RESULTS = _mail(
     "client",
     _unseen("first", "low", "count"),
     "Values of count items of a map batch.",
-    payload="one pickled list of values",
+    payload="one pickled list of plain values",
 )
 FINISHED = _mail(
     5,
@@ -189,7 +189,7 @@ GIVEN_BACK = _mail(
     "worker",
     "client",
     _unseen("first", "low", "high"),
-    "Items of a lease holder's batch, behind a task that takes long: the worker will not run them.",
+    "The worker requeues these items of a lease holder's batch, which wait behind a long task.",
 )
 LOCATED = _mail(
     16,
@@ -197,7 +197,7 @@ LOCATED = _mail(
     "node",
     "client",
     _unseen("objects"),
-    "Pairs [object, outcome]: answers to a LOCATE that had to wait.",
+    "Answers to LOCATE, each [object, outcome, the last ticket that the node had seen by then].",
 )
 YIELDED = _mail(
     17,
@@ -395,9 +395,10 @@ LOCATE = _call(
     42,
     "LOCATE",
     "process",
-    {"objects": is_objects, "purpose": is_purpose},
+    {"objects": is_objects, "purpose": is_purpose, "ticket": is_count},
     "Answered by LOCATED on the mailbox, each when it is there (or, where the purpose is"
-    " PLACE, when it is anywhere). purpose: 0 get, 1 argument, 2 prefetch, 3 place.",
+    " PLACE, when it is anywhere). purpose: 0 get, 1 argument, 2 prefetch, 3 place."
+    " ticket: increases with each LOCATE of the process.",
 )
 UNPINNED = _call(
     43,

@@ -75,6 +75,9 @@ class References:
         """Shared while pending: their outcome goes to the directory when it arrives."""
         self.located: dict[Key, int] = {}
         """What the node was asked for and has not answered, with the most urgent purpose."""
+        self._tickets: dict[Key, int] = {}
+        """For each of those, the ticket of the first LOCATE that is still unanswered."""
+        self._last_ticket = 0
         self.adopted: set[Key] = set()
         """Own numbers that came home from elsewhere: only the node knows their value."""
         self.news: list[Key] = []
@@ -241,6 +244,7 @@ class References:
                 self.contained.pop(key, None)
             if units:
                 self.located.pop(key, None)
+                self._tickets.pop(key, None)
                 self.actors.discard(key)
                 at_once(
                     partial(self.released.__setitem__, self.id_of(key), units),
@@ -462,13 +466,22 @@ class References:
                 return False
         asked = self.located.get(key)
         if asked is None or purpose < asked:
+            self._last_ticket = ticket = self._last_ticket + 1
+            if asked is None:
+                self._tickets[key] = ticket
             asks = (partial(self.located.__setitem__, key, purpose),)
-            self.outbox.call(messages.LOCATE, [self.id_of(key)], int(purpose), then=asks)
+            self.outbox.call(messages.LOCATE, [self.id_of(key)], int(purpose), ticket, then=asks)
         return True
 
-    def found(self, identity: ObjectId, outcome_bytes: bytes) -> None:
-        """LOCATED: the node's answer."""
+    def found(self, identity: ObjectId, outcome_bytes: bytes, ticket: int) -> None:
+        """LOCATED: take the node's answer, unless it is older than the question.
+
+        An answer may be in flight while this process releases or unpins the object and then asks
+        for it again. The extent that such an answer names may hold another object by now.
+        """
         key = self.key_of(identity)
+        if key not in self.located or ticket < self._tickets[key]:
+            return
         if self.is_shared(key):
             known = self.results.get(key)
             self.results[key] = outcome_bytes
@@ -477,6 +490,7 @@ class References:
                 self.unheard.came(key, outcome_bytes)
         if outcome_bytes[0] != outcome.ELSEWHERE or self.located.get(key) == Purpose.PLACE:
             self.located.pop(key, None)  # Else it answers an earlier question: the value will come.
+            self._tickets.pop(key, None)
 
     # -- for people and tests --------------------------------------------------------------
 

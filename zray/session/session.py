@@ -393,9 +393,9 @@ class Session:
             self.outbox.connect(worker, endpoint)
         self.tasks.leases.granted(self.tasks.classes[class_no].shape, worker, is_revoked=revoked)
 
-    def _located(self, objects: list[list[bytes]]) -> None:
-        for identity, found in objects:
-            self.references.found(identity, found)
+    def _located(self, objects: list[list[Any]]) -> None:
+        for identity, found, ticket in objects:
+            self.references.found(identity, found, ticket)
 
     def _yielded(
         self, sender: bytes, _: list[bytes], number: int, index: int, found: bytes

@@ -193,7 +193,7 @@ def test_what_only_the_node_knows_is_asked_for_and_awaited(client: Any) -> None:
     ready, _others = split(client, [ref], [THEIRS], [], 1, 0.1)
     assert ready == []
     assert THEIRS in client.session.references.located
-    packed = frames.pack(messages.LOCATED, [(THEIRS, VALUE)])
+    packed = frames.pack(messages.LOCATED, [(THEIRS, VALUE, 1)])
     client.session.handle(NODE, frames.unpack(packed), [])
     client.session.after_arrival()
     assert split(client, [ref], [THEIRS], [], 1, 0.1)[0] == [ref]

@@ -250,8 +250,25 @@ def test_a_place_is_forgotten_unless_it_is_in_use(client: Client) -> None:
     assert client.references.unpin([mine(1), mine(2)]) == [mine(1)]
     assert client.results[1] == outcome.ELSEWHERE_OUTCOME
     assert client.references.locate(1)
-    client.references.found(mine(1), STORED)
+    client.references.found(mine(1), STORED, 1)
     assert client.results[1] == STORED
+
+
+@pytest.mark.parametrize("asks_again", [False, True])
+def test_a_location_from_before_a_release_is_ignored(client: Client, asks_again: bool) -> None:
+    """The node has freed that extent at the release, and another object may lie there."""
+    references = client.references
+    references.restore(THEIRS)
+    references.locate(THEIRS)
+    client.drop(THEIRS)
+    references.restore(THEIRS)
+    if asks_again:
+        references.locate(THEIRS)
+    references.found(THEIRS, STORED, 1)
+    assert THEIRS not in client.results
+    references.locate(THEIRS)
+    references.found(THEIRS, outcome.stored(8192, 100), 2)
+    assert client.results[THEIRS] == outcome.stored(8192, 100)
 
 
 def test_an_actors_handle_is_counted_and_never_awaited(client: Client) -> None:
