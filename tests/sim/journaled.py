@@ -300,7 +300,7 @@ def call_rows(process: SimRuntime, route: ActorRoute, method: str | bytes, *rest
     session = process.session
     number = session.tasks.take_numbers()
     data = pack(list(args))
-    session.call_actor(route, ActorCall(number, method, returns, data, keep, retries))
+    session.actors.call(route, ActorCall(number, method, returns, data, keep, retries))
     return number
 
 
