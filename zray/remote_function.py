@@ -348,7 +348,7 @@ class RemoteFunction(CalledWithOptions):
         if self._spread is None:
             self._spread = RemoteFunction(_spreading(self._function), self._options)
         calls: Iterable[Any] = zip(items, *others, strict=False)
-        if all(isinstance(each, (Sequence, repeat)) for each in (items, *others)):
+        if all(type(each) in (list, tuple, range, repeat) for each in (items, *others)):
             calls = list(calls)  # No user code can change one item while the next is read.
         runtime, task_class = self._spread._without_values()
         return runtime.submit_map(task_class, calls, spread=True)

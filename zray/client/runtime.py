@@ -9,7 +9,7 @@ from __future__ import annotations
 import pickle
 import sys
 import time
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -262,7 +262,7 @@ class Runtime(Gets):
         """
         self.refuse_reentry()
         encoder, session = MapEncoder(self, spread=spread), self.session
-        if isinstance(items, Sequence):
+        if type(items) in (list, tuple, range):  # Any other sequence may compute its items.
             encoder.add_sequence(items)
         else:
             encoder.add_iterable(items)
