@@ -118,7 +118,11 @@ class Values:
 
     def load_items(self, data: bytes) -> tuple[Any, ...]:
         """Return the immutable items of a map batch."""
-        return tuple(self._load_values(unpack_record(data), False))
+        record = unpack_record(data)
+        items = self._load_values(record, False)
+        for position, (identity, found) in record.entries.items():  # Only in release 0.1.
+            items[position] = self.fetch(identity or b"", found)
+        return tuple(items)
 
     def _load_values(self, record: ArgumentRecord, writable: bool) -> Any:
         values = record.values
