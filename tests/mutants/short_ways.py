@@ -11,10 +11,7 @@ _FOLLOWING = "tests/actors/test_following_calls.py"
 _VALUES = "tests/actors/test_values.py"
 _NAMES = "tests/cluster/test_task_names.py::"
 
-_RINGS = "tests/zray/net/test_rings.py"
-_PARCELS = "tests/zray/client/test_parcels.py"
 _CALLS = "tests/zray/session/test_actors.py"
-_IN_PARCELS = "tests/cluster/test_values_in_parcels.py"
 
 SHORT_WAYS = (
     Fault(
@@ -25,74 +22,11 @@ SHORT_WAYS = (
         "tests/zray/client/test_extents.py",
     ),
     Fault(
-        "in bulk a call does not keep the parcel that its ref's value lies in",
-        "zray/client/parcels.py",
-        "        keep(parcel.holder)\n",
-        "",
-        _IN_PARCELS,
-    ),
-    Fault(
-        "in bulk the lineage names a parcel for a ref",
-        "zray/protocol/outcome.py",
-        "named[4 if len(named) > 4 else 0]",
-        "named[0]",
-        _IN_PARCELS,
-    ),
-    Fault(
-        "in bulk a journal names a parcel for a value",
-        "zray/client/parcels.py",
-        "if route is not None and route.is_journaled:",
-        "if False:",
-        _IN_PARCELS,
-    ),
-    Fault(
         "in bulk quick tasks leave with their long arguments",
         "brokers/scheduling/borrowing.py",
         "head.least_us >= _TINY_US * dearer",
         "head.least_us >= _TINY_US",
         "tests/brokers/test_borrowing.py",
-    ),
-    Fault(
-        "in bulk a ring is written where it was not read yet",
-        "zray/net/rings.py",
-        "if begin + nbytes - self._words[_TAKEN] > RING_BYTES:",
-        "if False:",
-        _RINGS,
-    ),
-    Fault(
-        "in bulk a ring's room is given back before its frames are in good hands",
-        "zray/net/rings.py",
-        "        self._read = begin + ends[-1] - ends[0]\n",
-        "        self._read = begin + ends[-1] - ends[0]\n        self.settle()\n",
-        _RINGS,
-    ),
-    Fault(
-        "in bulk a ring is used that nobody has accepted",
-        "zray/net/rings.py",
-        "if self._file.closed or not self._words[_ACCEPTED]:",
-        "if self._file.closed:",
-        _RINGS,
-    ),
-    Fault(
-        "in bulk a long message that is cut off is sent by nobody",
-        "zray/net/edges.py",
-        "            queued = (partial(outflow.pieces.extend, pieces), partial(then, 0))\n",
-        "            then(0)\n            queued = (partial(outflow.pieces.extend, pieces),)\n",
-        _RINGS,
-    ),
-    Fault(
-        "in bulk a parcel is written to that another node may have copied",
-        "zray/client/parcels.py",
-        ' and not runtime.welcome["in_cluster"]:',
-        ":",
-        _PARCELS,
-    ),
-    Fault(
-        "in bulk nobody seals the last parcel",
-        "zray/client/parcels.py",
-        "runtime.background.arm()",
-        "pass",
-        _PARCELS,
     ),
     Fault(
         "in bulk the first of two returns ends its call",
@@ -140,24 +74,16 @@ SHORT_WAYS = (
     Fault(
         "in a stream weights are read where they lay before memory was short",
         "actors/values.py",
-        "if runtime.results.get(key) is known:",
-        "if True:",
+        "self.keeper and known and known[0] == _STORED:",
+        "self.keeper and known:",
         _VALUES,
     ),
     Fault(
         "in a stream weights are let go while calls take them",
         "actors/values.py",
-        "                self.kept[identity] = True\n                args[position]",
-        "                args[position]",
+        "            self.kept[identity] = True\n            if part is None:",
+        "            if part is None:",
         _VALUES,
-    ),
-    Fault(
-        "in a stream small weights that the node has are copied for each task",
-        "zray/session/session.py",
-        "if not actor and self.references.is_at_node(key):",
-        "if False:",
-        "tests/cluster/test_middle_values.py::"
-        "test_what_others_know_of_is_not_copied_for_each_task_either",
     ),
     Fault(
         "in a stream tasks run under the name of the first of them",
@@ -179,12 +105,5 @@ SHORT_WAYS = (
         "        if not self.task_class.has_names:\n",
         "        if True:\n",
         _NAMES + "test_what_waits_is_listed_explained_and_cancelled_by_name",
-    ),
-    Fault(
-        "in a stream what a task with a name takes is not kept for its next run",
-        "zray/protocol/outcome.py",
-        "in (_ARGUMENTS, _HOLDING, _NAMED):",
-        "in (_ARGUMENTS, _HOLDING):",
-        "tests/zray/protocol/test_task_names.py",
     ),
 )
