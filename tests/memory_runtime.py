@@ -31,6 +31,7 @@ class MemoryRuntime:
             capacity_bytes=STORE_BYTES,
             reserve=self._reserve,
             write=self._write,
+            put=self._put,
             adopt=self._adopt,
             extents=Mock(),
             segment=SimpleNamespace(writable=lambda offset, _nbytes: self.memory[offset]),
@@ -47,6 +48,14 @@ class MemoryRuntime:
         if part is not None and part.nbytes:
             view = view[part.start : part.start + part.nbytes]
         return blob.decode(bytes(view), writable=writable)
+
+    def get_one(self, ref, _timeout_s):
+        return self.fetch(ref.id, self.results[ref.key])
+
+    def _put(self, value, refer):
+        encoded, number = blob.encode(value), self.session.tasks.take_numbers()
+        self._adopt(number, *self._write(encoded), encoded.nbytes)
+        return refer(number)
 
     def _reserve(self, nbytes):
         offset = len(self.memory) * STORE_BYTES

@@ -121,7 +121,7 @@ def test_a_call_has_its_values_name_and_lineage(runtime, form, writable):
 def test_a_map_has_its_items_and_lineage(runtime, form):
     items, references = MAPS[form]
     data = FIXTURE["batches"][form]
-    assert comparable(RecordedValues(runtime).load_items(data)) == comparable(items)
+    assert comparable(RecordedValues(runtime).load_items(data)) == comparable(tuple(items))
     assert lineage(data, is_map=True) == references
 
 

@@ -27,7 +27,7 @@ from zray.actors.lives import Lives
 from zray.actors.outbound import Outbound
 from zray.actors.work import ActorCall, ActorEnd, ActorStart, TaskClass, TaskRange, WorkQueue
 from zray.client.runtime import STREAMING, Runtime
-from zray.protocol import messages, outcome
+from zray.protocol import frames, messages, outcome
 from zray.protocol.arguments import unpack_record
 from zray.protocol.ids import node_of, object_id, return_number, task_number_of
 from zray.protocol.limits import LEASED_TASK_US
@@ -248,7 +248,7 @@ class SimWorker(SimRuntime):
             else:
                 self.queue.items.append(end)
         elif self.place is not None and kind in self.place.lifeline_rules:
-            self.place.lifeline_rules[kind](message)
+            self.place.lifeline_rules[kind](*message[frames.FIELDS])
         else:
             super().on_lifeline(message)
 

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from tests.memory_runtime import MemoryRuntime
+from zray import refs
 from zray.client.maps import MapEncoder, MapResults
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, MAP_CHUNK_TASKS
 from zray.serialization import blob
@@ -11,8 +12,10 @@ from zray.session.batches import MODE_CALLS, MODE_MAP
 
 
 @pytest.fixture
-def runtime():
-    return MemoryRuntime()
+def runtime(monkeypatch):
+    made = MemoryRuntime()
+    monkeypatch.setattr(refs, "_current", lambda: made)
+    return made
 
 
 def encode(runtime, items, *, spread=False):
@@ -32,10 +35,8 @@ def received(runtime, chunks):
         packed = [record.pack() for record, _ref_args in chunk.calls]
         if chunk.mode == MODE_CALLS:
             items += [values.load_arguments(each)[0][0] for each in packed]
-        elif type(together := values.load_items(packed[0])) is tuple:
-            items += together
         else:
-            items += [values.load_items(packed[0])[index] for index in range(chunk.items)]
+            items += values.load_items(packed[0])
     return items
 
 
@@ -59,11 +60,12 @@ def test_items_share_no_mutable_part_at_the_worker(runtime, make, size):
     assert {part[0] for _index, (part,) in items} == {shared[0] + 1}
 
 
-def test_a_large_shared_part_is_sent_once(runtime):
-    shared = bytearray(40_000)
-    assert shapes(encode(runtime, [(index, shared) for index in range(30)])) == [(MODE_MAP, 30)]
-    separate = [(index, bytearray(40_000)) for index in range(30)]
-    assert shapes(encode(runtime, separate)) == [(MODE_CALLS, 30)]
+@pytest.mark.parametrize("container", [list, iter])
+def test_a_large_shared_buffer_is_not_copied_for_each_item(runtime, container):
+    shared = np.ones(200_000)
+    chunks = encode(runtime, container([(index, shared) for index in range(30)]))
+    assert sum(map(len, runtime.memory.values())) < 3 * shared.nbytes
+    assert [part.sum() for _index, part in received(runtime, chunks)] == [200_000] * 30
 
 
 @pytest.mark.parametrize("size", [1, 3000, 90_000], ids=["message", "slab", "object"])
