@@ -107,7 +107,9 @@ class Values:
         try:
             for position, (identity, found) in entries.items():
                 target: Any = kwargs if type(position) is str else positional
-                if identity is None or found[0] in outcome.VALUES:
+                if not isinstance(found, bytes):
+                    target[position] = self._load_stored(StoredValues(*found), writable)
+                elif identity is None or found[0] in outcome.VALUES:
                     target[position] = blob.decode(found, writable=writable)
                 else:
                     target[position] = self.fetch(identity, found, writable)
@@ -127,7 +129,7 @@ class Values:
     def _load_values(self, record: ArgumentRecord, writable: bool) -> Any:
         values = record.values
         if not isinstance(values, bytes):
-            call = self.fetch(values.object_id, values.outcome, writable, values)
+            call = self._load_stored(values, writable)
         elif values[0] == _PICKLE and not writable:
             try:
                 call = _loads(values)
@@ -138,6 +140,10 @@ class Values:
         if record.nested:
             self._accept_nested(record.nested)
         return call
+
+    def _load_stored(self, stored: StoredValues, writable: bool) -> Any:
+        part = stored if stored.nbytes else None
+        return self.fetch(stored.object_id, stored.outcome, writable, part)
 
     def _accept_nested(self, nested: dict[bytes, bytes | None]) -> None:
         """Keep the values that came with nested references, and pin references that repeat."""
@@ -169,8 +175,6 @@ class Values:
         part: StoredValues | None = None,
     ) -> Any:
         """Return the value of an object, or of a part of it if it is a slab."""
-        if part is not None and not part.nbytes:
-            part = None
         runtime = self.runtime
         if found[0] not in _IN_MEMORY:
             return runtime.objects.value(identity, found, writable=writable)

@@ -5,6 +5,9 @@ tests/differential checks the same contract with random programs.
 
 import asyncio
 import itertools
+import subprocess
+import sys
+import textwrap
 from types import SimpleNamespace
 
 import cloudpickle
@@ -101,6 +104,44 @@ def test_an_object_in_two_arguments_arrives_as_one(nbytes):
     array = np.zeros(nbytes // 8)
     assert zray.get(identities.remote(array, array, {"inside": array})) == (True, True)
     assert zray.get(zray.remote(lambda a, b: a is b).remote(array, array))
+
+
+TREE = """
+    import zray
+
+    class Node:
+        def __init__(self, key=None):
+            self.key, self.color, self.next = key, 0, self
+
+    NIL = Node()
+
+    class Chain:
+        def __init__(self):
+            self.head = NIL
+
+        def push(self, key):
+            node = Node(key)
+            node.next, self.head = self.head, node
+            return self
+
+        def keys(self):
+            node, keys = self.head, []
+            while node is not NIL and len(keys) < 9:
+                keys.append(node.key)
+                node = node.next
+            return keys
+
+    zray.init("local", num_cpus=1)
+    push = zray.remote(lambda chain, key: chain.push(key))
+    print(zray.get(push.remote(push.remote(Chain().push(1), 2), 3)).keys())
+"""
+
+
+def test_a_nil_node_keeps_its_identity_through_tasks_and_back_home(tmp_path):
+    program = tmp_path / "tree.py"
+    program.write_text(textwrap.dedent(TREE))
+    done = subprocess.run([sys.executable, program], capture_output=True, text=True, check=True)
+    assert done.stdout.strip() == "[3, 2, 1]"
 
 
 # -- maps ------------------------------------------------------------------------------------------

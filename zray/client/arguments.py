@@ -1,8 +1,8 @@
 """Turns the arguments of a call into an argument record (zray/protocol/arguments.py).
 
 Encoding depends on each argument's type. It may run user code, so it takes no lock. Placement
-depends on the size of the pickled values: they go into the message, into a slab that several calls
-share, or into an object of their own. After placement the record is a snapshot: it no longer
+depends on the size of each encoded part: it goes into the message, into a slab that several calls
+share, or into an object of its own. After placement the record is a snapshot: it no longer
 refers to the caller's memory.
 """
 
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from zray.session.dependency_resolver import RefArgs
 
 _new = tuple.__new__
+_ARRAY_ENTRIES_MAX = 4
+"""More arrays are pickled together, which makes one object of them and not one of each."""
 
 
 class Arguments:
@@ -31,12 +33,12 @@ class Arguments:
     A deferred call passes an instance as its only argument, because it has encoded them already.
     """
 
-    __slots__ = ("encoded", "entries", "keep", "ref_args")
+    __slots__ = ("arrays", "encoded", "keep", "ref_args")
 
     def __init__(self) -> None:
         self.encoded: blob.Encoded
         """The arguments that have no entry. Its buffers may be the caller's own memory."""
-        self.entries: dict[Position, Entry] = {}
+        self.arrays: dict[Position, blob.Encoded] = {}
         self.ref_args: RefArgs = {}
         """The references that the dependency resolver must turn into entries."""
         self.keep: list[Any] = []
@@ -52,6 +54,7 @@ class Arguments:
     def snapshot(self) -> Arguments:
         """Copy the caller's buffers, for a call that is placed later."""
         self.encoded = self.encoded.copied()
+        self.arrays = {position: array.copied() for position, array in self.arrays.items()}
         return self
 
     def place(
@@ -68,20 +71,28 @@ class Arguments:
                     # The node pins these objects as long as it may have to run the task again.
                     if is_task and (object_id := ref.id) not in session.actors.routes:
                         nested[object_id] = None
-        stored = None
-        if slab and encoded.nbytes > (SLAB_PART_BYTES_MIN if is_task else INLINE_BYTES_MAX):
-            stored = slab.write(encoded)
-        if stored is None:
-            if encoded.nbytes <= INLINE_BYTES_MAX:
-                return _new(ArgumentRecord, (blob.to_bytes(encoded), self.entries, nested, name))
-            stored = _store(client, encoded)
-        values, holder = stored
+        slab_bytes_min = SLAB_PART_BYTES_MIN if is_task else INLINE_BYTES_MAX
+        entries: dict[Position, Entry] = {}
+        for position, array in self.arrays.items():
+            entries[position] = None, self._write(array, client, slab, slab_bytes_min)
+        values = self._write(encoded, client, slab, slab_bytes_min)
+        return _new(ArgumentRecord, (values, entries, nested, name))
+
+    def _write(
+        self, encoded: blob.Encoded, client: Gets, slab: Slab | None, slab_bytes_min: int
+    ) -> bytes | StoredValues:
+        stored = slab.write(encoded) if slab and encoded.nbytes > slab_bytes_min else None
+        if stored is None and encoded.nbytes <= INLINE_BYTES_MAX:
+            return blob.to_bytes(encoded)
+        location, holder = stored or _store(client, encoded)
         self.keep.append(holder)
-        return _new(ArgumentRecord, (values, self.entries, nested, name))
+        return location
 
 
-def encode_arguments(client: Gets, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
-    """Encode the arguments of a call.
+def encode_arguments(
+    client: Gets, args: tuple[Any, ...], kwargs: dict[str, Any], *, pickle_arrays: bool = False
+) -> Arguments:
+    """Encode the arguments of a call; with `pickle_arrays`, no array gets an entry.
 
     Raises:
         SerializationError: an argument cannot be pickled.
@@ -110,29 +121,26 @@ def encode_arguments(client: Gets, args: tuple[Any, ...], kwargs: dict[str, Any]
         else:
             needs_pickler = True
     # An array stays in the pickle if another argument might contain it.
-    if found_arrays and not needs_pickler:
-        arguments.entries = _array_entries(found_arrays)
-        needs_pickler = not arguments.entries
-        for position in arguments.entries:
+    if found_arrays and not (needs_pickler or pickle_arrays):
+        arguments.arrays = _encode_arrays(found_arrays)
+        for position in arguments.arrays:
             (positional if type(position) is int else named)[position] = None
+    needs_pickler = needs_pickler or len(found_arrays) > len(arguments.arrays)
     call = [tuple(positional), named] if kwargs else tuple(positional)
     arguments.encoded = _pickle(call) if needs_pickler else blob.pickled(call)
     return arguments
 
 
-def _array_entries(found: dict[Position, Any]) -> dict[Position, Entry]:
-    """Return an entry for each array, or none if they are large, repeated or need a pickle."""
-    entries: dict[Position, Entry] = {}
-    nbytes = 0
-    if len(found) > 1 and len(set(map(id, found.values()))) < len(found):
+def _encode_arrays(found: dict[Position, Any]) -> dict[Position, blob.Encoded]:
+    """Encode all arrays, or none if they are many, if one repeats, or if one needs a pickle."""
+    if len(found) > 1 and not len(set(map(id, found.values()))) == len(found) <= _ARRAY_ENTRIES_MAX:
         return {}
+    encoded: dict[Position, blob.Encoded] = {}
     for position, array in found.items():
-        nbytes += array.nbytes
-        encoded = blob.encode_array(array) if nbytes <= SLAB_PART_BYTES_MIN else None
-        if encoded is None:
+        if (each := blob.encode_array(array)) is None:
             return {}
-        entries[position] = (None, blob.to_bytes(encoded))
-    return entries
+        encoded[position] = each
+    return encoded
 
 
 def _pickle(call: Any) -> blob.Encoded:

@@ -59,7 +59,7 @@ class MapEncoder:
         """Recent large buffers by address and size, with a stored copy from their second use on.
         Keeping a buffer alive keeps its address from being reused."""
 
-    def add_sequence(self, items: Sequence[Any]) -> None:
+    def add_sequence(self, items: Iterable[Any]) -> None:
         """Encode items that all exist already, so that none changes while the next is read."""
         iterator = iter(items)
         while chunk := tuple(islice(iterator, MAP_CHUNK_TASKS)):
@@ -88,7 +88,8 @@ class MapEncoder:
 
     def _add_call(self, item: Any, *, may_change: bool) -> None:
         runtime = self._runtime
-        arguments = encode_arguments(runtime, item if self._spread else (item,), {})
+        args = item if self._spread else (item,)
+        arguments = encode_arguments(runtime, args, {}, pickle_arrays=True)
         encoded = arguments.encoded
         if encoded.nbytes > INLINE_BYTES_MAX:
             stored = [self._stored_copy(buffer, may_change) for buffer in encoded.buffers]
@@ -101,8 +102,6 @@ class MapEncoder:
         self.chunks[-1].calls.append((record, arguments.ref_args))
         self.chunks[-1].keep.extend(arguments.keep)
         self._room_bytes -= min(encoded.nbytes, INLINE_BYTES_MAX)
-        for _object_id, array in record.entries.values():
-            self._room_bytes -= len(array)
 
     def _stored_copy(self, buffer: memoryview, may_change: bool) -> ObjectRef[Any] | None:
         """Return a reference to a copy of a large buffer if an earlier item had it too."""

@@ -1,6 +1,6 @@
 """The argument record: the one wire format for the arguments of a task or an actor call.
 
-A record has an entry for each argument that is a reference or a small array. All other arguments
+A record has an entry for each argument that is a reference or an array. All other arguments
 are pickled together as ``values``, so that an object which two of them share arrives as one object.
 A record that has nothing but inline ``values`` is sent as those bytes alone.
 
@@ -20,8 +20,8 @@ from .packing import packb, unpackb
 
 Position = int | str
 """The index of a positional argument, or the name of a keyword argument."""
-Entry = tuple[ObjectId | None, bytes]
-"""The id of the referenced object (None for an array passed by value), and its outcome."""
+Entry = tuple[ObjectId | None, Any]
+"""A reference as (its id, its outcome), or an array as (None, its blob or a StoredValues row)."""
 
 UNKNOWN_ITEM = -1
 """Stands for the index of a map item if the items were pickled together."""
@@ -32,7 +32,7 @@ _new = tuple.__new__
 
 
 class StoredValues(NamedTuple):
-    """The location of pickled arguments that are too large for a message."""
+    """The location of a blob that is too large for a message."""
 
     object_id: ObjectId
     outcome: bytes
@@ -61,13 +61,12 @@ class ArgumentRecord(NamedTuple):
 
     def stored(self) -> dict[ObjectId, bytes]:
         """Return the outcomes of the objects that the worker must read from an object store."""
-        found = {
-            object_id: location
-            for object_id, location in self.entries.values()
-            if object_id is not None and location[0] in _IN_STORE
-        }
-        if not isinstance(self.values, bytes):
-            found[self.values.object_id] = self.values.outcome
+        found: dict[ObjectId, bytes] = {}
+        for object_id, data in (*self.entries.values(), (None, self.values)):
+            if not isinstance(data, bytes):
+                object_id, data, *_part = data
+            if object_id is not None and data[0] in _IN_STORE:
+                found[object_id] = data
         return found
 
 

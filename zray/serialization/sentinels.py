@@ -2,20 +2,25 @@
 
 That process keeps its own class (class_state.py), whose methods compare with the original sentinel
 and not with an unpickled copy. So a sentinel of a by-value class is pickled with the place where
-the class refers to it, and the defining process gets its original back. A sentinel here is an
-object() or a plain instance whose only attributes are strings. Any other object may carry a task's
-writes, and always arrives as a copy.
+the class refers to it, and the defining process gets its original back if that has the same state.
+
+A sentinel here is an object() or a plain instance whose attributes are strings. If the class's code
+compares an instance with `is`, as it does the NIL node of a tree, its attributes may also be other
+atoms or the instance itself. Anything else may carry a task's writes, and arrives as a copy.
 """
 
 from __future__ import annotations
 
 import copyreg
+import dis
+from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Any
 
 from . import class_state
 from .snapshots import is_by_reference
 
+_ATOMS = (str, bytes, int, float, bool, type(None))
 _PICKLE_HOOKS = frozenset(
     ("__new__", "__reduce_ex__", "__reduce__", "__getstate__", "__setstate__", "__slots__")
 )
@@ -23,29 +28,37 @@ _PICKLE_HOOKS = frozenset(
 
 def reductions(cls: type[Any]) -> dict[int, tuple[Any, ...]]:
     """Return the reductions of the sentinels that a class refers to, by their ids."""
+    variables, compared = _variables(cls)
     return {
-        id(value): (load_sentinel, (cls, place, type(value), getattr(value, "__dict__", {})))
-        for place, value in _variables(cls)
-        if _is_sentinel(value)
+        id(value): (load_sentinel, (cls, place, type(value), _state(value)))
+        for place, value in variables
+        if _is_sentinel(value, _ATOMS if place[-1] in compared else (str,))
     }
 
 
-def load_sentinel(cls: type[Any], place: Any, kind: Any, attributes: dict[str, str]) -> Any:
+def load_sentinel(cls: type[Any], place: Any, kind: Any, state: dict[str, Any]) -> Any:
     """Return the original sentinel if this process has it. Stored pickles name this function."""
     if class_state.is_local(cls):
-        original = dict(_variables(cls)).get(place)
-        if type(original) is kind and getattr(original, "__dict__", {}) == attributes:
+        original = dict(_variables(cls)[0]).get(place)
+        if type(original) is kind and _is_sentinel(original, _ATOMS) and _state(original) == state:
             return original
     sentinel = object.__new__(kind)
-    if attributes:
-        vars(sentinel).update(attributes)
+    for name, each in state.items():
+        vars(sentinel)[name] = sentinel if each is ... else each
     return sentinel
 
 
-def _variables(cls: type[Any]) -> list[tuple[tuple[str, ...], Any]]:
-    """Return the attributes of a class and the globals that its code reaches, with their places."""
+def _state(value: Any) -> dict[str, Any]:
+    """Return the attributes of a sentinel, with Ellipsis for the sentinel itself."""
+    attributes = getattr(value, "__dict__", {})
+    return {name: ... if each is value else each for name, each in attributes.items()}
+
+
+def _variables(cls: type[Any]) -> tuple[list[tuple[tuple[str, ...], Any]], set[Any]]:
+    """Return what a class refers to, by place, and the names that its code compares with `is`."""
     variables: list[Any] = [((name,), value) for name, value in sorted(vars(cls).items())]
     seen: set[FunctionType] = set()
+    compared: set[Any] = set()
     for place, value in variables:  # Both lists grow during their loops.
         function: Any = value.fget if type(value) is property else value
         if type(function) in (classmethod, staticmethod):
@@ -58,15 +71,23 @@ def _variables(cls: type[Any]) -> list[tuple[tuple[str, ...], Any]]:
             codes += [each for each in code.co_consts if type(each) is CodeType]
             names = [name for name in code.co_names if name in namespace]
             variables += [((*place, name), namespace[name]) for name in names]
-    return variables
+            compared |= _compared_names(code)
+    return variables, compared
 
 
-def _is_sentinel(value: Any) -> bool:
+@lru_cache(maxsize=4096)
+def _compared_names(code: CodeType) -> set[Any]:
+    steps = list(dis.get_instructions(code))
+    near = (steps[max(0, at - 3) : at] for at, step in enumerate(steps) if step.opname == "IS_OP")
+    return {step.argval for operands in near for step in operands if step.opcode in dis.hasname}
+
+
+def _is_sentinel(value: Any, atoms: tuple[type[Any], ...]) -> bool:
     kind = type(value)
     return kind is object or (
         kind.__bases__ == (object,)
         and kind.__module__ == "__main__"
         and kind not in copyreg.dispatch_table
         and _PICKLE_HOOKS.isdisjoint(vars(kind))
-        and all(type(each) is str for each in vars(value).values())
+        and all(type(each) in atoms or each is value for each in vars(value).values())
     )
