@@ -44,9 +44,11 @@ def page(title: str, source: str, *body: str) -> str:
 
 
 def about(module: ModuleType) -> tuple[str, str]:
-    """Return a module's first sentence and what its docstring says under What."""
+    """Return a module's first sentence and the rest of its docstring, or its What part."""
     lines = (module.__doc__ or "").strip().splitlines()
     first = lines[0] if lines else ""
+    if not any(line.startswith("What ") for line in lines):
+        return first, "\n".join(lines[2:])
     what: list[str] = []
     for line in lines[1:]:
         if line.startswith("What"):
@@ -78,7 +80,17 @@ def channels(names: Sequence[str], *tables: str) -> dict[str, str]:
 
 def protocol_page() -> str:
     """Return the protocol: identities, framing, and each message by channel."""
-    from zray.protocol import chunks, frames, ids, limits, link_messages, messages, outcome
+    from zray.protocol import (
+        arguments,
+        chunks,
+        frames,
+        ids,
+        legacy_arguments,
+        limits,
+        link_messages,
+        messages,
+        outcome,
+    )
 
     first, what = about(messages)
     every = (*messages.MESSAGES, *link_messages.LINK_MESSAGES)
@@ -103,7 +115,9 @@ def protocol_page() -> str:
         " RemoteProtocolError where it is read, and MUST NOT stop the reader.",
         "",
     ]
-    for module, title in ((ids, "Identities"), (frames, "Headers"), (outcome, "Outcomes")):
+    formats = {ids: "Identities", frames: "Headers", outcome: "Outcomes"}
+    formats |= {arguments: "Arguments", legacy_arguments: "Arguments of release 0.1"}
+    for module, title in formats.items():
         sentence, details = about(module)
         body += [f"## {title}", "", sentence, "", details, ""]
     for channel, text in channels(named, what, about(link_messages)[1]).items():

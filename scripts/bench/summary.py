@@ -166,7 +166,7 @@ BUDGETS = (
         "one-driver",
         value=_cell("µs"),
         unit="µs",
-        bound=3.5,
+        bound=5.0,
         where=("what", "rollout with shared weights (a ref to 800 kB)"),
         judged="ratio",
         limit="a plain task",

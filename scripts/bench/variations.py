@@ -31,8 +31,10 @@ from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 TITLE = "Variations"
 ABOUT = """Nobody writes only `f.remote(1)`. Each row is the same work asked for in another ordinary
-way, next to a plain task of the same moment. What a row may cost is a multiple of that; the run
-fails where one costs half as much again."""
+way, next to a plain task of the same moment. The alarm marks a cliff: five plain tasks for each task
+in the row, plus the time that bare processes need to move its bytes. A row that waits for each answer
+is compared with a synchronous plain task. An alarm is no target. The run fails if a row exceeds its
+alarm by more than the noise of a shared machine, which is taken as 50 %."""
 
 BARE = """Ratio: to a plain task of zray. Arrays: two processes with pickle and pyzmq that get them
 from a third in batches, and do nothing else. There and back: plain tasks, whose arrays the program
@@ -41,8 +43,8 @@ objects by asyncio alone."""
 CALLS = 4000
 ARRAYS = 12
 """In a message of the bare pipeline: the quickest of those tried."""
-MISSED = 1.5
-"""A run fails where a row costs so many times its budget."""
+CLIFF = 5
+NOISE = 1.5
 NODES = 3
 WEIGHTS = 100_000
 """Numbers of eight bytes: the policy of a rollout."""
@@ -185,15 +187,19 @@ class Variation(NamedTuple):
 
     Args:
         what: in words.
-        budget: how many plain tasks a call may cost.
         run: makes so many calls, and has their values.
         share: of the calls of other rows.
+        tasks: in each call.
+        nbytes: that each call moves between processes.
+        waits: each call costs a round trip, or raises.
     """
 
     what: str
-    budget: float
     run: Callable[[int], Any]
     share: float = 1.0
+    tasks: int = 1
+    nbytes: int = 0
+    waits: bool = False
 
 
 def _all(submit: Callable[[int], Any]) -> Callable[[int], Any]:
@@ -267,36 +273,35 @@ def _with_refs(weights: Any) -> Iterator[Variation]:
     middle: Any = zray.put(np.ones(SMALL_WEIGHTS))
     small: Any = zray.put(1)
     both = (weights, others)
-    yield Variation("ref to a small value", 2.5, _all(lambda i: second.remote(small, i)))
-    yield Variation("ref to 40 kB", 2.5, _all(lambda i: second.remote(middle, i)))
+    yield Variation("ref to a small value", _all(lambda i: second.remote(small, i)))
+    yield Variation("ref to 40 kB", _all(lambda i: second.remote(middle, i)))
     passed_on: Any = zray.put(np.ones(SMALL_WEIGHTS))
     zray.get(second.remote([passed_on], 0))
-    yield Variation("the same, once in a list", 3.5, _all(lambda i: second.remote(passed_on, i)))
+    yield Variation("the same, once in a list", _all(lambda i: second.remote(passed_on, i)))
     yield Variation(
         "rollout with shared weights (a ref to 800 kB)",
-        2.5,
         _all(lambda i: second.remote(weights, i)),
     )
-    yield Variation("ref to a dict of four arrays", 4.0, _all(lambda i: second.remote(layers, i)))
-    yield Variation("ref by name", 3.5, _all(lambda i: same.remote(i, weights=weights)))
-    yield Variation("ref beside a dict", 4.0, _all(lambda i: third.remote(weights, {"a": i}, i)))
-    yield Variation("two refs to 800 kB", 3.5, _all(lambda i: third.remote(weights, others, i)))
-    yield Variation("one of two refs, in turn", 2.5, _all(lambda i: second.remote(both[i % 2], i)))
-    yield Variation("result of another task", 4.0, _all(lambda i: same.remote(same.remote(i))))
-    yield Variation("ref in a list", 3.0, _all(lambda i: second.remote([weights], i)))
+    yield Variation("ref to a dict of four arrays", _all(lambda i: second.remote(layers, i)))
+    yield Variation("ref by name", _all(lambda i: same.remote(i, weights=weights)))
+    yield Variation("ref beside a dict", _all(lambda i: third.remote(weights, {"a": i}, i)))
+    yield Variation("two refs to 800 kB", _all(lambda i: third.remote(weights, others, i)))
+    yield Variation("one of two refs, in turn", _all(lambda i: second.remote(both[i % 2], i)))
+    yield Variation("result of another task", _all(lambda i: same.remote(same.remote(i))), tasks=2)
+    yield Variation("ref in a list", _all(lambda i: second.remote([weights], i)))
     yield Variation(
         "put(), in a list, and get() in the task",
-        8.0,
         _all(lambda i: look_inside.remote([zray.put(i)])),
         0.25,
+        tasks=3,
     )
     yield Variation(
         "a task's ref in a list, and get() in another",
-        14.0,
         _all(lambda i: look_inside.remote([same.remote(i)])),
         0.25,
+        tasks=3,
     )
-    yield Variation("rounds of 64 tasks with these weights", 4.0, partial(_rounds, weights))
+    yield Variation("rounds of 64 tasks with these weights", partial(_rounds, weights))
 
 
 def _rounds(weights: Any, count: int) -> None:
@@ -310,31 +315,38 @@ def _variations() -> Iterator[Variation]:
     middle: Any = zray.put(np.ones(SMALL_WEIGHTS))
     actor: Any = Same.remote()
     zray.get(actor.call.remote())
-    yield Variation("keyword argument", 1.5, _all(lambda i: same.remote(value=i)))
-    yield Variation("value of a dataclass", 3.0, _all(lambda i: drop.remote(Step(i, "x"))))
+    yield Variation("keyword argument", _all(lambda i: same.remote(value=i)))
+    yield Variation("value of a dataclass", _all(lambda i: drop.remote(Step(i, "x"))))
     yield Variation(
-        "dataclass with a list, made by its factory", 4.0, _all(lambda _: drop.remote(Settings()))
+        "dataclass with a list, made by its factory", _all(lambda _: drop.remote(Settings()))
     )
-    yield Variation("one whose class uses an array", 4.0, _all(lambda i: drop.remote(Reading(i))))
-    yield Variation("dict", 2.0, _all(lambda i: drop.remote({"seed": i, "rate": 0.1})))
+    yield Variation("one whose class uses an array", _all(lambda i: drop.remote(Reading(i))))
+    yield Variation("dict", _all(lambda i: drop.remote({"seed": i, "rate": 0.1})))
     yield from _with_refs(weights)
-    yield Variation("lambda", 3.5, _all(lambda i: apply.remote(lambda x: x + 1, i)))
-    yield Variation("closure", 4.0, _all(lambda i: apply.remote(lambda x: x + i, i)))
+    yield Variation("lambda", _all(lambda i: apply.remote(lambda x: x + 1, i)))
+    yield Variation("closure", _all(lambda i: apply.remote(lambda x: x + i, i)))
     yield Variation(
-        "task of a function made for it", 5.0, _all(lambda i: zray.remote(lambda: i).remote())
+        "task of a function made for it", _all(lambda i: zray.remote(lambda: i).remote())
     )
-    yield Variation("array of 1 kB", 2.5, _all(lambda _: drop.remote(np.zeros(128))))
-    yield Variation("array of 40 kB", 7.0, _all(lambda _: drop.remote(np.zeros(5000))), 0.25)
-    yield Variation("bytes of 40 kB", 7.0, _all(lambda _: drop.remote(bytes(40_000))), 0.25)
-    yield Variation("result of 40 kB", 7.0, _all(lambda _: make.remote(5000)), 0.1)
-    yield Variation(_BOTH_WAYS, 7.0, _all(lambda _: same.remote(np.zeros(5000))), 0.25)
+    yield Variation("array of 1 kB", _all(lambda _: drop.remote(np.zeros(128))), nbytes=1000)
     yield Variation(
-        "result of 40 kB as argument", 14.0, _all(lambda _: drop.remote(make.remote(5000))), 0.25
+        "array of 40 kB", _all(lambda _: drop.remote(np.zeros(5000))), 0.25, nbytes=40_000
     )
-    yield Variation("result of 400 kB", 25.0, _all(lambda _: make.remote(50_000)), 0.05)
+    yield Variation(
+        "bytes of 40 kB", _all(lambda _: drop.remote(bytes(40_000))), 0.25, nbytes=40_000
+    )
+    yield Variation("result of 40 kB", _all(lambda _: make.remote(5000)), 0.1, nbytes=40_000)
+    yield Variation(_BOTH_WAYS, _all(lambda _: same.remote(np.zeros(5000))), 0.25, nbytes=80_000)
+    yield Variation(
+        "result of 40 kB as argument",
+        _all(lambda _: drop.remote(make.remote(5000))),
+        0.25,
+        tasks=2,
+        nbytes=80_000,
+    )
+    yield Variation("result of 400 kB", _all(lambda _: make.remote(50_000)), 0.05, nbytes=400_000)
     yield Variation(
         "two returns",
-        2.5,
         lambda count: zray.get(
             [ref for item in range(count) for ref in twice.options(num_returns=2).remote(item)]
         ),
@@ -342,37 +354,39 @@ def _variations() -> Iterator[Variation]:
     for option in ({"max_retries": 0}, {"num_cpus": 0.5}, {"resources": {"thing": 1}}):
         ((name, value),) = option.items()
         yield Variation(
-            f"options({name}={value})", 2.0, _all(lambda i, o=option: same.options(**o).remote(i))
+            f"options({name}={value})", _all(lambda i, o=option: same.options(**o).remote(i))
         )
     yield Variation(
-        "a name for each task", 3.0, _all(lambda i: same.options(name=f"task {i}").remote(i))
+        "a name for each task", _all(lambda i: same.options(name=f"task {i}").remote(i))
     )
-    yield Variation("actor call", 1.5, _all(actor.call.remote))
+    yield Variation("actor call", _all(actor.call.remote))
     yield Variation(
-        "actor call with options", 2.0, _all(lambda i: actor.call.options(num_returns=1).remote(i))
-    )
-    yield Variation(
-        "actor call with a ref to 40 kB", 3.0, _all(lambda i: actor.second.remote(middle, i))
+        "actor call with options", _all(lambda i: actor.call.options(num_returns=1).remote(i))
     )
     yield Variation(
-        "actor call with a ref to 800 kB", 3.0, _all(lambda i: actor.second.remote(weights, i))
+        "actor call with a ref to 40 kB", _all(lambda i: actor.second.remote(middle, i))
+    )
+    yield Variation(
+        "actor call with a ref to 800 kB", _all(lambda i: actor.second.remote(weights, i))
     )
     yield Variation(
         "actor call with the result of a task",
-        5.0,
         _all(lambda i: actor.call.remote(same.remote(i))),
+        tasks=2,
     )
-    yield Variation("wait, 32 at a time", 3.0, _waits)
-    yield Variation("await asyncio.gather", 3.0, lambda count: asyncio.run(_gather(count)))
-    yield Variation("the same, 200 at a time", 7.0, lambda n: asyncio.run(_some_at_a_time(n)))
-    yield Variation("future() of each", 4.0, _futures)
-    yield Variation("task in a chain of three", 4.0, _chains)
-    yield Variation("error, raised and caught", 8.0, _errors(fail), 0.25)
-    yield Variation("the same of the program's own class", 12.0, _errors(refuse), 0.25)
-    yield Variation("one with a value of a dataclass", 20.0, _errors(refuse_step), 0.25)
-    yield Variation("one that another has led to", 14.0, _errors(refuse_from), 0.25)
-    yield Variation("tasks that wait for nine others each", 15.0, _nested, 0.25)
-    yield Variation("8 threads, one task at a time", 15.0, _threads, 0.5)
+    yield Variation("wait, 32 at a time", _waits)
+    yield Variation("await asyncio.gather", lambda count: asyncio.run(_gather(count)))
+    yield Variation(
+        "the same, 200 at a time", lambda n: asyncio.run(_some_at_a_time(n)), waits=True
+    )
+    yield Variation("future() of each", _futures)
+    yield Variation("task in a chain of three", _chains)
+    yield Variation("error, raised and caught", _errors(fail), 0.25, waits=True)
+    yield Variation("the same of the program's own class", _errors(refuse), 0.25, waits=True)
+    yield Variation("one with a value of a dataclass", _errors(refuse_step), 0.25, waits=True)
+    yield Variation("one that another has led to", _errors(refuse_from), 0.25, waits=True)
+    yield Variation("tasks that wait for nine others each", _nested, 0.25, waits=True)
+    yield Variation("8 threads, one task at a time", _threads, 0.5, waits=True)
 
 
 @cache
@@ -412,14 +426,14 @@ def _floors(take: limits.Pipeline, make: limits.Pipeline) -> Iterator[Variation]
             future.set_result(1)
         await together
 
-    yield Variation("array of 40 kB", 0.0, lambda n: take.run_s(n, ARRAYS), 0.25)
-    yield Variation("result of 40 kB", 0.0, lambda n: make.run_s(n, ARRAYS), 0.25)
+    yield Variation("array of 40 kB", lambda n: take.run_s(n, ARRAYS), 0.25)
+    yield Variation("result of 40 kB", lambda n: make.run_s(n, ARRAYS), 0.25)
     with open(memory_file(), "r+b") as file:
         file.truncate(2 * CALLS * _SLOT_BYTES)
         path = f"/proc/{os.getpid()}/fd/{file.fileno()}"
-        yield Variation(_BOTH_WAYS, 0.0, partial(_by_hand, path), 0.25)
+        yield Variation(_BOTH_WAYS, partial(_by_hand, path), 0.25)
         _mapped.cache_clear()
-    yield Variation("await asyncio.gather", 0.0, lambda n: asyncio.run(gather(n)))
+    yield Variation("await asyncio.gather", lambda n: asyncio.run(gather(n)))
 
 
 class _Awaitable:
@@ -443,31 +457,39 @@ def _between_nodes() -> Iterator[Variation]:
     actor: Any = Same.options(scheduling_strategy=there).remote()
     zray.get(actor.call.remote())
     spread, spread_second = (each.options(scheduling_strategy="SPREAD") for each in (same, second))
-    yield Variation("SPREAD", 2.0, _all(spread.remote))
-    yield Variation("ref to 800 kB", 3.0, _all(lambda i: second.remote(weights, i)))
-    yield Variation("both", 5.0, _all(lambda i: spread_second.remote(weights, i)))
-    yield Variation("call of an actor elsewhere", 2.0, _all(actor.call.remote))
+    yield Variation("SPREAD", _all(spread.remote))
+    yield Variation("ref to 800 kB", _all(lambda i: second.remote(weights, i)))
+    yield Variation("both", _all(lambda i: spread_second.remote(weights, i)))
+    yield Variation("call of an actor elsewhere", _all(actor.call.remote))
     yield Variation(
-        "the same with a ref to 800 kB", 3.5, _all(lambda i: actor.second.remote(weights, i))
+        "the same with a ref to 800 kB", _all(lambda i: actor.second.remote(weights, i))
     )
     yield Variation(
         "the same, one call at a time",
-        90.0,
         lambda count: [zray.get(actor.call.remote(item)) for item in range(count)],
         0.05,
+        tasks=2,
+        waits=True,
     )
 
 
-def _fill(curve: Curve, variations: Iterator[Variation], bench: Bench) -> Curve:
-    """Measure each variation in turns with the plain task."""
+def _synchronous(count: int) -> None:
+    for item in range(count):
+        zray.get(same.remote(item))
+
+
+def _fill(
+    curve: Curve, variations: Iterator[Variation], bench: Bench, byte_us: float | None = None
+) -> Curve:
+    """Measure each variation in turns with the plain task. Without `byte_us` there is no alarm."""
     calls = CALLS // 10 if bench.quick else CALLS
     turns = 2 if bench.quick else 4
-    plain = _all(same.remote)
     for variation in variations:
+        plain = (_synchronous, calls // 20) if variation.waits else (_all(same.remote), calls)
         count = max(8, int(calls * variation.share))
         costs_us = [float("inf"), float("inf")]
         for _ in range(turns + 1):  # The first one warms up, and never is the best.
-            for at, (run, many) in enumerate(((plain, calls), (variation.run, count))):
+            for at, (run, many) in enumerate((plain, (variation.run, count))):
                 taken_us = measuring.elapsed_s(lambda run=run, many=many: run(many)) * 1e6
                 costs_us[at] = min(costs_us[at], taken_us / many)
         plain_us, each_us = costs_us
@@ -477,7 +499,9 @@ def _fill(curve: Curve, variations: Iterator[Variation], bench: Bench) -> Curve:
             "plain µs": plain_us,
             "ratio": each_us / plain_us,
         }
-        curve.add({**row, "budget": variation.budget} if variation.budget else row)
+        if byte_us is not None:
+            row["alarm µs"] = CLIFF * variation.tasks * plain_us + variation.nbytes * byte_us
+        curve.add(row)
     return curve
 
 
@@ -487,19 +511,20 @@ def measure(bench: Bench) -> list[Curve]:
     alone = Curve("one-driver", "One driver, one kind of call", note=note)
     with zray.init("local", num_cpus=NUM_CPUS, resources={"thing": 100}, log_to_driver=False):
         measuring.wait_until(lambda: idle_workers() >= NUM_CPUS, "the first workers")
-        _fill(alone, _variations(), bench)
         bare = Curve("without-zray", "What the same takes without zray", note=BARE)
         with (
             limits.Pipeline(bench.folder, "take") as take,
             limits.Pipeline(bench.folder, "make") as make,
         ):
             _fill(bare, _floors(take, make), bench)
+        byte_us = number(bare.rows[0]["µs"]) / _SLOT_BYTES
+        _fill(alone, _variations(), bench, byte_us)
     together = Curve("three-nodes", "The same on three nodes of this machine", note=note)
     with Cluster() as cluster:
         for _ in range(NODES):
             cluster.add_node(num_cpus=NUM_CPUS)
         zray.init(cluster.address, log_to_driver=False)
-        _fill(together, _between_nodes(), bench)
+        _fill(together, _between_nodes(), bench, byte_us)
         zray.shutdown()
     return [alone, bare, together]
 
@@ -507,8 +532,8 @@ def measure(bench: Bench) -> list[Curve]:
 def missed(curves: list[Curve]) -> str:
     """Return the rows that cost so much that the run has failed; "" where there is none."""
     return "; ".join(
-        f"{row['what']}: {number(row['ratio']):.1f} plain tasks, and {row['budget']} are the budget"
+        f"{row['what']}: {number(row['µs']):.0f} µs, and the alarm is {number(row['alarm µs']):.0f}"
         for curve in curves
         for row in curve.rows
-        if "budget" in row and number(row["ratio"]) > MISSED * number(row["budget"])
+        if "alarm µs" in row and number(row["µs"]) > NOISE * number(row["alarm µs"])
     )

@@ -21,7 +21,8 @@ from zray.serialization.blob import PLAIN
 from zray.session.batches import MODE_CALLS, MODE_MAP
 
 if TYPE_CHECKING:
-    from zray.client.runtime import Runtime
+    from zray.client.gets import Gets
+    from zray.client.slab import Slab
     from zray.session.dependency_resolver import RefArgs
 
 _BULK_MIN = 4
@@ -45,12 +46,14 @@ class MapEncoder:
 
     Args:
         runtime: of the submitting process.
+        slab: takes mid-sized items.
         spread: each item is a tuple of arguments, as for itertools.starmap().
     """
 
-    def __init__(self, runtime: Runtime, *, spread: bool) -> None:
+    def __init__(self, runtime: Gets, slab: Slab | None, *, spread: bool) -> None:
         arrays.learn()
         self._runtime = runtime
+        self._slab = slab
         self._spread = spread
         self.chunks: list[Chunk] = []
         self._room_bytes = 0
@@ -95,7 +98,7 @@ class MapEncoder:
             stored = [self._stored_copy(buffer, may_change) for buffer in encoded.buffers]
             if any(stored):
                 arguments.encoded = blob.with_stored_buffers(encoded, stored)
-        record = arguments.place(runtime, runtime.slab, is_task=True)
+        record = arguments.place(runtime, self._slab, is_task=True)
         if self._room_bytes <= 0 or len(self.chunks[-1].calls) >= BATCH_TASKS_MAX:
             self.chunks.append(Chunk(MODE_CALLS, 0, [], []))
             self._room_bytes = BATCH_BYTES_MAX

@@ -261,7 +261,7 @@ class Runtime(Gets):
             SerializationError: an item can't be pickled. None of the tasks runs then.
         """
         self.refuse_reentry()
-        encoder, session = MapEncoder(self, spread=spread), self.session
+        encoder, session = MapEncoder(self, self.slab, spread=spread), self.session
         if type(items) in (list, tuple, range):  # Any other sequence may compute its items.
             encoder.add_sequence(items)
         else:

@@ -192,8 +192,7 @@ class References:
 
         A key stays in the garbage until it is settled: whoever is cut off begins with it again.
         """
-        garbage, extra, results = self.garbage, self.extra, self.results
-        unheard = self.unheard
+        garbage, extra, results, unheard = self.garbage, self.extra, self.results, self.unheard
         if self.released or self.voided:
             self._release()  # What one that was cut off has left.
         if self._closed_views:
