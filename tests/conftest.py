@@ -6,6 +6,7 @@ Never   imports zray: a test of the house must run in a tree whose code does not
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import signal
@@ -103,3 +104,11 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         return (yield)
     with time_limit(item.nodeid, limit_s, item.config.stash[STDERR]):
         return (yield)
+
+
+@pytest.fixture
+def no_collector() -> Iterator[None]:
+    """Disable the garbage collector, so that a trace hook does not interrupt its callbacks."""
+    gc.disable()
+    yield
+    gc.enable()

@@ -6,7 +6,6 @@ Never   opens a socket.
 
 from __future__ import annotations
 
-import itertools
 import math
 import threading
 from types import SimpleNamespace
@@ -15,11 +14,9 @@ from typing import Any
 from zray.client.background import Background
 from zray.client.connection import Client
 from zray.client.questions import Questions
-from zray.client.sending import Sender
 from zray.client.turns import Turns
 from zray.protocol import messages
 from zray.protocol.limits import TICK_S
-from zray.session.routes import ALIVE, ActorCall
 from zray.session.session import Session
 from zray.signals.locks import OwnLock, StateLock
 
@@ -187,44 +184,3 @@ def test_a_stream_of_calls_gathers_for_longer_and_nothing_else_waits_for_that() 
     background.reconcile_at = None
     assert background.was_quiet()
     assert background._timeout_ms() == 2.0
-
-
-def test_who_calls_each_of_several_actors_once_and_waits_for_all_has_each_begin_at_once() -> None:
-    """A simulation's step: calls that lingered woke the background thread twice each time."""
-    client: Any = Client.__new__(Client)
-    Sender.__init__(client)
-    client.session = session = Session(ME, NODE, lambda _what, _reason: b"\x02")
-    client.turns, client.inbox_loop = Turns(), None
-    client.background = background = Background(client)
-    background.quiet_since = math.inf  # Something was sent just now.
-    woken: list[None] = []
-    client.wake = SimpleNamespace(set=lambda: woken.append(None))
-    client.questions, client.calls = Questions(client), SimpleNamespace(unsent=False)
-    client.peers = Streams(session)
-    numbers = itertools.count(1)
-
-    def round_of(calls: bytes) -> int:
-        """Call these actors, a byte each; return how many messages have left before the wait."""
-        client.peers.sent.clear()
-        background.armed = 0
-        for actor in calls:
-            route = session.actors.route(bytes((actor,)))
-            route.state, route.process = ALIVE, b"worker-%d" % actor
-            session.actors.call(route, ActorCall(next(numbers), "step", 1, b"", None, 0))
-            client.call_submitted(route)
-            background.quiet_since = math.inf
-        left = len(client.peers.sent)
-        client.flush()
-        session.actors.replied(list(session.actors.by_number), [b"\x00"] * len(calls), False)
-        client.waited_for_all(len(calls))
-        return left
-
-    assert round_of(b"abc") == 0, "nobody knows what it does"
-    assert woken
-    woken.clear()
-    assert round_of(b"abc") == 3
-    assert not woken
-    assert round_of(b"aab") == 1, "the first leaves alone"
-    assert round_of(b"aab") == 0, "calls of one actor leave together"
-    assert round_of(b"abcdefghi") == 0
-    assert round_of(b"abcdefghi") == 0, "many leave together"

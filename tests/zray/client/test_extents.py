@@ -183,7 +183,7 @@ def test_nothing_is_asked_ahead_while_another_thread_waits_for_room(node: Node) 
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(node.take, 2 * SIZE)
         assert wait_until(node.heard) == [(messages.ALLOCATE, 2 * SIZE)]
-        assert node.extents.take_idle(SIZE, waits=False) is None
+        assert node.extents.take_idle(SIZE) is None
         node.flush()
         heard = node.heard()
         node.answer([0, 2 * SIZE, False, []])

@@ -234,6 +234,7 @@ def test_a_map_waits_for_all_items_and_passes_an_error_to_its_item(client):
 # -- asynchronous exceptions ---------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("no_collector")
 @pytest.mark.parametrize("by_profiler", [False, True])
 @pytest.mark.parametrize("found", [ONE, BOOM], ids=["value", "error"])
 def test_an_interrupted_arrival_submits_or_fails_each_dependent_once(found, by_profiler):

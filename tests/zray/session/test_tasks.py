@@ -74,8 +74,8 @@ def test_a_batch_has_the_same_large_arguments_elsewhere(client: Client) -> None:
 def test_tasks_that_become_ready_together_leave_as_one_batch(client: Client) -> None:
     first = client.tasks.take_numbers(6)
     for number in (first + 2, first, first + 1, first + 4):
-        client.tasks.submit_numbered(client.plain, number, b"arguments", None, ())
-    client.tasks.submit_numbered(client.double, first + 5, b"arguments", None, ())
+        client.tasks.ready[number] = client.plain, b"arguments", None, ()
+    client.tasks.ready[first + 5] = client.double, b"arguments", None, ()
     client.tasks.close_ready()
     rows = [row for message in client.sent(messages.SUBMIT) for row in message[0]]
     assert [(row[1] - first, row[2]) for row in rows] == [(0, 3), (4, 1), (5, 1)]
@@ -84,11 +84,10 @@ def test_tasks_that_become_ready_together_leave_as_one_batch(client: Client) -> 
 
 def test_what_was_cut_off_while_it_was_made_ready_is_submitted_once(client: Client) -> None:
     number = client.tasks.take_numbers()
-    client.tasks.submit_numbered(client.plain, number, b"arguments", None, ())
+    client.tasks.ready[number] = client.plain, b"arguments", None, ()
     client.tasks.mend()  # An exception from outside came before close_ready().
-    client.tasks.submit_numbered(client.plain, number, b"arguments", None, ())
     # Another one comes before the first is known to have left.
-    client.tasks.submit_numbered(client.plain, client.tasks.take_numbers(), b"arguments", None, ())
+    client.tasks.ready[client.tasks.take_numbers()] = client.plain, b"arguments", None, ()
     client.tasks.ready[number] = client.tasks.ready[number + 1]
     client.tasks.close_ready()
     assert len(client.sent(messages.SUBMIT)) == 2

@@ -377,6 +377,7 @@ def test_a_cancelled_task_is_not_requeued(client, low, worker_has_replied):
     assert client.tasks.cancelled == {}
 
 
+@pytest.mark.usefixtures("no_collector")
 @pytest.mark.parametrize("by_profiler", [False, True])
 @pytest.mark.parametrize("low", [0, 1], ids=["whole batch", "tail"])
 def test_an_interrupted_requeue_sends_each_uncancelled_task_once(low, by_profiler):
@@ -426,6 +427,7 @@ def test_each_task_gets_exactly_one_outcome_in_random_runs():
         LeaseCluster(seed).run(150)
 
 
+@pytest.mark.usefixtures("no_collector")
 @pytest.mark.parametrize("hook", ["tracer", "profiler"])
 def test_an_asynchronous_exception_at_any_point_loses_and_repeats_no_task(hook):
     """The test interrupts each kind of event at the first and last visit of each place."""

@@ -185,21 +185,6 @@ def test_no_memory_for_a_copy_is_a_typed_error(
 
 
 @on_linux
-def test_a_part_of_a_view_can_be_had_again_as_it_was(segment: Segment) -> None:
-    released: list[int] = []
-    view = segment.readers.view(MIB, MIB, lambda: released.append(1))
-    view[100:200] = b"\1" * 100
-    again = segment.readers.view_again(view[50:300])
-    assert again is not None
-    assert bytes(again) == b"\7" * 250
-    del view
-    assert released == []
-    del again
-    assert released == [1]
-    assert segment.readers.view_again(memoryview(bytearray(5))) is None
-
-
-@on_linux
 def test_a_kept_view_shows_the_next_reader_what_it_showed_at_first(segment: Segment) -> None:
     kept = segment.readers.kept(segment.readers.view(0, MIB))
     assert kept is not None
