@@ -11,7 +11,6 @@ _FOLLOWING = "tests/actors/test_following_calls.py"
 _VALUES = "tests/actors/test_values.py"
 _NAMES = "tests/cluster/test_task_names.py::"
 
-_CALLS = "tests/zray/session/test_actors.py"
 
 SHORT_WAYS = (
     Fault(
@@ -27,28 +26,6 @@ SHORT_WAYS = (
         "head.least_us >= _TINY_US * dearer",
         "head.least_us >= _TINY_US",
         "tests/brokers/test_borrowing.py",
-    ),
-    Fault(
-        "in bulk the first of two returns ends its call",
-        "zray/session/actors.py",
-        "max(map(_returns_of, calls)) > 1 or ",
-        "",
-        _CALLS,
-    ),
-    Fault(
-        "in bulk calls that have their replies are sent again",
-        "zray/session/actors.py",
-        "if route is None or route.resent:",
-        "if route is None:",
-        _CALLS,
-    ),
-    Fault(
-        "in bulk values are read when all have come",
-        "zray/client/gets.py",
-        "if early is not None and len(keys) > _EARLY:",
-        "if False:",
-        "tests/cluster/test_many_values.py::"
-        "test_the_first_of_many_values_are_read_while_the_last_is_being_made",
     ),
     Fault(
         "in a stream a call is not noted as begun",

@@ -56,8 +56,8 @@ SUBMISSION = (
     Fault(
         "encoder: a repeated array arrives as two",
         "zray/client/arguments.py",
-        "if len(found) > 1 and len(set(map(id, found.values()))) < len(found):",
-        "if False:",
+        "len(set(map(id, found.values()))) == len(found)",
+        "len(found)",
         _ENCODER,
     ),
     Fault(
