@@ -122,14 +122,10 @@ def wait(
         found = current.split_ready(given, num_returns)
         if found is not None:
             return found
-    from zray.client.waits import keys_left, split  # Who only looks does without: that takes 2 us.
+    from zray.client.waits import split  # A program that never blocks in wait() skips this import.
 
-    keys, distinct = keys_left(current, given)
-    others, generators = check_refs(given[len(keys) :] if keys else given, "wait")
-    keys += others
-    distinct.update(others)
-    client, known = runtime(), (given, keys, generators)
-    return split(client, *known, num_returns, timeout, fetch=fetch_local, distinct=distinct)
+    keys, generators = check_refs(given, "wait")
+    return split(runtime(), given, keys, generators, num_returns, timeout, fetch=fetch_local)
 
 
 def check_refs(refs: list[Any], function: str) -> tuple[list[Any], list[Any]]:

@@ -24,7 +24,7 @@ def awaited(ref: Ref, loop: asyncio.AbstractEventLoop | None = None) -> asyncio.
         loop = asyncio.get_running_loop()
     future: asyncio.Future[Any] = loop.create_future()
     client = ref.client
-    if client.has_come(ref.key):
+    if client.is_ready(ref.key):
         client.goes_on()
         _settle(future, ref)
         return future

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-import time
 from collections.abc import Callable
 from functools import partial
 from mmap import PAGESIZE
@@ -30,9 +29,6 @@ if TYPE_CHECKING:
 
 _AHEAD_BYTES = 8 << 20
 """Larger ones are not asked for ahead: the node has no spare ones of that size."""
-_LATE_S = 0.0001
-"""To wait for the node takes 100 us, and 1000 where it has no CPU to itself."""
-_EARLY_MAX = 12
 _CACHE_SHARE = 4
 """At most a quarter of the store lies idle in one process's cache."""
 
@@ -61,9 +57,6 @@ class Extents:
         """Extents that have no name yet, and questions for one, each with the thread that asked."""
         self._ahead: dict[int, Question] = {}
         """By size: questions for spare extents that nobody has needed yet."""
-        self._early: dict[int, int] = {}
-        """By size: with so few idle extents left more are asked for. The more go round the more
-        first touches there are, so it begins with none, and grows where the answer comes late."""
 
     def take_idle(self, nbytes: int) -> tuple[int, int, bool] | None:
         """Return what take() does, but None where none is idle: the node lends some ahead.
@@ -120,7 +113,7 @@ class Extents:
             offsets.pop,
             partial(self._fresh.discard, offset),
         )
-        if len(offsets) <= self._early.get(wanted, 0):
+        if not offsets:
             self._ask_ahead(wanted)
         return offset, wanted, fresh
 
@@ -136,16 +129,12 @@ class Extents:
         question, questions = self._ahead.get(extent_bytes), self._client.questions
         if question is None or questions.is_unasked(question):
             return  # Whoever needs one now asks for it, and has the others along with it.
-        since = time.monotonic()
         try:
             warm, fresh = questions.await_answer(question)
         except errors.ZrayError:
             self._ahead.pop(extent_bytes, None)  # Told once: the next call asks anew.
             raise
         with self._client.lock:
-            if time.monotonic() - since > _LATE_S:
-                early = self._early.get(extent_bytes, 0)
-                self._early[extent_bytes] = min(2 * early + 1, _EARLY_MAX)
             if self._ahead.get(extent_bytes) is question:  # Of two threads one has them.
                 at_once(
                     partial(self._fresh.update, fresh),

@@ -23,8 +23,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from zray import errors
 from zray.client.connection import Client
 from zray.protocol import outcome
-from zray.protocol.ids import return_number, task_number_of
-from zray.protocol.limits import BATCH_TASKS_MAX
+from zray.protocol.ids import return_number
 from zray.protocol.purposes import Purpose
 from zray.serialization import blob
 from zray.session.references import Key
@@ -39,14 +38,10 @@ if TYPE_CHECKING:
 
 _REFUSALS_S = 10.0
 _WAITING_MANY = 64
-_LOOK_MAX = 16
-"""So many messages are read for who awaits one: its loop has other work, too."""
 _FEW = 8
 """From so many values on C code looks at them together."""
 _kind_of = itemgetter(0)
 _loads = pickle.loads
-_sessions = itertools.count()
-"""Those that this process, or the one it was forked from, has had."""
 _ELSEWHERE = outcome.ELSEWHERE
 _ERROR = outcome.ERROR
 _PICKLE = outcome.PICKLE
@@ -98,10 +93,6 @@ class Gets(Client):
         self.garbage = self.session.references.garbage
         self.abandoned_streams: deque[Stream] = deque()
         self.abandoned_batches: deque[tuple[list[TaskBatch], frozenset[int]]] = deque()
-        self.left_by_wait: list[tuple[list[Key], set[Key]]] = []
-        """What the last zray.wait() has left, if much: see zray/client/waits.py."""
-        self.follows_another = next(_sessions) > 0
-        """Whether there may be refs of a session that has ended."""
         self.loop: DrivingLoop | None = None
         """Set where the program's own loop drives this session: makes calls in its next turn."""
         self.on_awaited: Callable[[], None] | None = None
@@ -506,28 +497,6 @@ class Gets(Client):
         values.extend(chunk)
 
     # -- without a thread that waits --------------------------------------------------------------
-
-    @whole
-    def has_come(self, key: Key) -> bool:
-        """Return whether an outcome is here, after a look at what lies unread.
-
-        Who awaits many refs comes to the first when most have run. What it reads itself costs it
-        neither a callback nor a change of threads.
-        """
-        if key in self.results:
-            return self.is_ready(key)
-        if (
-            type(key) is int
-            # It has left, and somebody may have had the time to run it.
-            and self.session.tasks.next_number - task_number_of(key) > BATCH_TASKS_MAX
-            and not self.session.callbacks  # Else another thread reads.
-            and self.on_blocked is None
-            and self.inbox_loop is None
-            and not self.closed
-        ):
-            self.read_pending(_LOOK_MAX)
-            return self.is_ready(key)
-        return False
 
     @whole
     def when_ready(

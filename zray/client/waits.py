@@ -25,12 +25,6 @@ if TYPE_CHECKING:
 
 _FEW = 8
 """Deleting so few items moves less memory than copying the others does."""
-_LEFT_MIN, _LEFT_MAX = 64, 1 << 17
-"""Fewer refs are soon looked at; the keys of more would lie in memory for nothing, should no wait
-follow."""
-
-Left = tuple[list[Any], set[Any]]
-"""The keys of what a wait has left, in their order and as a set."""
 
 
 class Arrivals:
@@ -79,26 +73,6 @@ class Arrivals:
         self._watch.closed = True
 
 
-def keys_left(client: Runtime | None, refs: list[Any]) -> Left:
-    """Return the keys of the first refs, where they are what the last wait has left.
-
-    Who waits in a loop gives the rest back each time. To look for what is no ref, and for refs that
-    are there twice, would take most of the time of such a loop.
-    """
-    if client is None:
-        return [], set()
-    try:
-        keys, distinct = client.left_by_wait.pop()  # Another thread would not find it any more.
-        first = refs if len(refs) == len(keys) else refs[: len(keys)]
-        if client.follows_another:  # Its refs may have the same numbers.
-            first = [ref for ref in first if ref.client is client]
-        if [ref.key for ref in first] == keys:
-            return keys, distinct
-    except (IndexError, AttributeError):
-        pass  # There are fewer, or it is a wait for something else.
-    return [], set()
-
-
 def split(
     client: Runtime,
     refs: list[Any],
@@ -108,23 +82,21 @@ def split(
     timeout_s: float | None,
     *,
     fetch: bool = True,
-    distinct: set[Any] | None = None,
 ) -> tuple[list[Any], list[Any]]:
     """Split refs into ready and not, num_returns ready unless time is over; order kept.
 
     Args:
         client: the runtime of all the refs.
         refs: ObjectRefs and generators. The list is used up.
-        keys: the key of each ref, a generator itself. It is used up, too.
+        keys: the key of each ref, a generator itself.
         generators: those among the refs.
         num_returns: how many to wait for, and how many to return as ready at most.
         timeout_s: seconds to wait at most, None: for ever.
         fetch: a ref is ready when its value is on this node; False: when it is anywhere.
-        distinct: the keys as a set, where there is one. It is used up.
 
     Raises ValueError where a ref is there twice.
     """
-    distinct = set(keys) if distinct is None else distinct
+    distinct = set(keys)
     if len(distinct) != len(refs):
         raise ValueError("zray.wait() was given the same ref twice")
     wait = _Wait(client, keys, distinct, generators, num_returns, fetch=fetch)
@@ -138,9 +110,6 @@ def split(
         in_time = wait.enough(left)
         positions = wait.ready_at()
         left = None if deadline is None else max(0.0, deadline - time.monotonic())
-    if not generators and _LEFT_MIN <= len(keys) - len(positions) <= _LEFT_MAX:
-        distinct.difference_update([keys[position] for position in positions])
-        client.left_by_wait[:] = [(_others(keys, positions), distinct)]
     return [refs[position] for position in positions], _others(refs, positions)
 
 

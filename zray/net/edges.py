@@ -69,8 +69,6 @@ class Edges:
         self.arrived: deque[Message] = deque()
         """Messages as (sender, header, payloads). One is taken away when it has been obeyed."""
         self.malformed = 0
-        self.from_elsewhere = 0
-        """Pieces of messages that processes of other nodes have sent."""
         self.forward: Callable[[bytes, list[bytes], Callable[[int], object]], bool] = _no_way
         """Set by the client: hand a message for a process of another node to ours."""
         self._secret = b""
@@ -248,7 +246,6 @@ class Edges:
             message = self._reassembly.add(envelope)
         except RemoteProtocolError:
             return False  # It is counted by who looks closer.
-        self.from_elsewhere += 1
         steps = (self.arrived.append, edge.inbound.received.pop)
         run_all(map(called, steps, (message, 0)))
         return True
@@ -262,7 +259,6 @@ class Edges:
         if first != [_FORWARDED]:
             self.malformed += 1  # It says everything else through the mailbox.
             return None
-        self.from_elsewhere += 1
         try:
             return self._reassembly.add(last)
         except RemoteProtocolError:

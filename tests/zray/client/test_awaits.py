@@ -15,8 +15,6 @@ from typing import Any, cast
 import pytest
 
 from zray.client.awaits import awaited
-from zray.client.gets import Gets
-from zray.protocol.limits import BATCH_TASKS_MAX
 
 
 class Client:
@@ -29,7 +27,7 @@ class Client:
         self.flushes = 0
         self.closed = False
 
-    def has_come(self, _key: int) -> bool:
+    def is_ready(self, _key: int) -> bool:
         return False
 
     def when_ready(
@@ -132,32 +130,3 @@ def test_what_many_submit_in_one_turn_of_the_loop_leaves_together() -> None:
         assert client.flushes == 1
 
     asyncio.run(main())
-
-
-class Reader:
-    """What has_come() uses of a client: one that reads outcome 0 when it looks."""
-
-    def __init__(self, next_number: int) -> None:
-        self.results: dict[int, bytes] = {}
-        self.session = self.tasks = self
-        self.callbacks: dict[int, object] = {}
-        self.next_number = next_number
-        self.on_blocked = self.inbox_loop = None
-        self.closed = False
-
-    def read_pending(self, _messages_max: int) -> None:
-        self.results[0] = b"\x80value"
-
-    def is_ready(self, key: int) -> bool:
-        return key in self.results
-
-
-def test_whoever_awaits_the_first_of_many_looks_at_what_lies_unread() -> None:
-    has_come: Any = Gets.has_come
-    assert has_come(Reader(BATCH_TASKS_MAX + 1), 0)
-    # The last ones have not left yet, or not long ago.
-    assert not has_come(Reader(BATCH_TASKS_MAX), 0)
-    # While anybody awaits something, another thread reads.
-    busy = Reader(BATCH_TASKS_MAX + 1)
-    busy.callbacks[7] = object()
-    assert not has_come(busy, 0)
