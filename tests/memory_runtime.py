@@ -39,6 +39,7 @@ class MemoryRuntime:
         self.slab = Slab(self)
         self.values = Values(self)
         self.values.fetch = self.fetch
+        self.values.bring = lambda _object_ids: {}
 
     def ref(self):
         return ObjectRef(self, self.session.tasks.take_numbers())

@@ -19,7 +19,7 @@ def runtime(monkeypatch):
 
 
 def encode(runtime, items, *, spread=False):
-    encoder = MapEncoder(runtime, spread=spread)
+    encoder = MapEncoder(runtime, runtime.slab, spread=spread)
     (encoder.add_sequence if isinstance(items, list | range) else encoder.add_iterable)(items)
     return encoder.chunks
 
