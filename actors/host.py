@@ -371,10 +371,7 @@ class Host:
             (rows, incarnation), now = fields, time.monotonic()
             if payloads and node_of(sender) == self.runtime.node:
                 self._accept(unpackb(payloads[0]))
-            if len(rows) == 1:  # As mostly: a comprehension costs as much as the call.
-                self._queue([ActorCall(sender, rows[0], incarnation, now)])
-            else:
-                self._queue([ActorCall(sender, row, incarnation, now) for row in rows])
+            self._queue([ActorCall(sender, row, incarnation, now) for row in rows])
         elif kind == messages.RUN:
             self._on_run(sender, fields, payloads)
         elif kind == messages.START_ACTOR:

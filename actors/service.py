@@ -176,10 +176,7 @@ class Service(Workplace):
         items = self.queue.items
         if kind == messages.CALL:
             (rows, incarnation), now = fields, time.monotonic()
-            if len(rows) == 1:  # As mostly: a comprehension costs as much as the call.
-                items.append(ActorCall(sender, rows[0], incarnation, now))
-            else:
-                items.extend([ActorCall(sender, row, incarnation, now) for row in rows])
+            items.extend([ActorCall(sender, row, incarnation, now) for row in rows])
         elif kind == messages.START_ACTOR:
             items.extend(map(ActorStart, *fields))
         elif kind == messages.CONSUMED:

@@ -31,10 +31,10 @@ from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 TITLE = "Variations"
 ABOUT = """Nobody writes only `f.remote(1)`. Each row is the same work asked for in another ordinary
-way, next to a plain task of the same moment. The alarm marks a cliff: five plain tasks for each task
-in the row, plus the time that bare processes need to move its bytes. A row that waits for each answer
-is compared with a synchronous plain task. An alarm is no target. The run fails if a row exceeds its
-alarm by more than the noise of a shared machine, which is taken as 50 %."""
+way, next to a plain task of the same moment. The alarm marks a cliff: five plain tasks for each
+task in the row, plus the time that bare processes need to move its bytes. A row that waits for each
+answer is compared with a synchronous plain task. An alarm is no target. The run fails if a row
+exceeds its alarm by more than the noise of a shared machine, which is taken as 50 %."""
 
 BARE = """Ratio: to a plain task of zray. Arrays: two processes with pickle and pyzmq that get them
 from a third in batches, and do nothing else. There and back: plain tasks, whose arrays the program

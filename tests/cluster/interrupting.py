@@ -8,6 +8,7 @@ Never   raises in a __del__, where Python itself drops the exception.
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -41,11 +42,14 @@ def _hooked(hook: Callable[[FrameType, str], None], *, by_profiler: bool) -> Ite
         return trace
 
     install = sys.setprofile if by_profiler else sys.settrace
+    # The collector runs callbacks of other libraries at any time, and reports what they raise.
+    callbacks, gc.callbacks[:] = list(gc.callbacks), []
     install(trace)
     try:
         yield
     finally:
         install(None)
+        gc.callbacks[:] = callbacks
 
 
 def places_of(call: Callable[[], object], *, by_profiler: bool = False) -> Counter[Place]:

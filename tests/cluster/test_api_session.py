@@ -300,11 +300,11 @@ def test_what_was_put_off_until_the_end_is_begun_in_the_session_it_was_called_in
     zray.init(num_cpus=1)
     assert zray.get(double.remote(1)) == 2
     runtime, started = current.runtime(), []
-    monkeypatch.setattr(runtime, "begin_put_off", lambda: None)
+    monkeypatch.setattr(runtime.deferred, "begin", lambda: None)
     monkeypatch.setattr(current, "_start_node", lambda *given: started.append(given))
     begun = []
     for call in (partial(double.remote, 2), partial(zray.put, 3)):
-        runtime.put_off.add(lambda call=call: begun.append(call()) or begun[-1])
+        runtime.deferred.add(lambda call=call: begun.append(call()) or begun[-1])
     zray.shutdown()
     assert [ref.client for ref in begun] == [runtime] * 2
     assert not started

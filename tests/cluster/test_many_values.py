@@ -1,19 +1,11 @@
-"""A get of many refs reads the first values while it waits: they are what they would be later."""
+"""A get of many refs returns the values in order, and reports one that cannot be loaded."""
 
 import numpy as np
 import pytest
 
 import zray
-from tests.waiting import wait_until
-from zray import current
 
 pytestmark = pytest.mark.usefixtures("node")
-
-
-@zray.remote
-def when_there(path, value=None):
-    wait_until(path.exists, timeout_s=20)
-    return value
 
 
 @zray.remote
@@ -30,17 +22,6 @@ def touching(path):
             return path.touch, ()
 
     return Touching()
-
-
-def test_the_first_of_many_values_are_read_while_the_last_is_being_made(tmp_path):
-    first = [touching.remote(tmp_path / "read"), *map(same.remote, range(199))]
-    zray.wait(first, num_returns=len(first))
-    last = when_there.remote(tmp_path / "read", "last")
-    runtime = current.runtime()
-    runtime.flush()
-    # While it waits for a lease, say, the driver does nothing but read messages.
-    wait_until(lambda: not any(runtime.session.served))
-    assert zray.get([*first, last]) == [None, *range(199), "last"]
 
 
 @pytest.mark.parametrize("at", [0, 63, 64, 150, 299])

@@ -8,7 +8,6 @@ Never   polls a socket itself: that is Client.
 
 from __future__ import annotations
 
-import itertools
 import pickle
 import time
 from bisect import bisect_right
@@ -30,7 +29,6 @@ from zray.session.references import Key
 from zray.session.unheard import Alarm
 from zray.session.watch import Watch
 from zray.signals.locks import whole
-from zray.signals.steps import run_all
 
 if TYPE_CHECKING:
     from zray.session.batches import TaskBatch
@@ -38,8 +36,6 @@ if TYPE_CHECKING:
 
 _REFUSALS_S = 10.0
 _WAITING_MANY = 64
-_FEW = 8
-"""From so many values on C code looks at them together."""
 _kind_of = itemgetter(0)
 _loads = pickle.loads
 _ELSEWHERE = outcome.ELSEWHERE
@@ -116,17 +112,6 @@ class Gets(Client):
         key = ref.key
         try:
             found = self.results.get(key)
-            if (
-                found is None
-                and timeout_s is None
-                and type(key) is int
-                and key not in self.session.references.adopted
-            ):
-                # Nobody but the outcome itself will change this: C code can watch for it.
-                came = partial(self.results.__contains__, key)
-                self.wait_until(came, None, first=key, only=key)
-                found = self.results.get(key)
-                self.waits_for_each = True
             if found is None or found[0] == _ELSEWHERE:
                 self._await_one(key, timeout_s)
                 found = self.results[key]
@@ -148,6 +133,7 @@ class Gets(Client):
             came = partial(self.results.__contains__, key)
             if not self.wait_until(came, timeout_s, first=key, only=key):
                 raise self._timed_out([key], timeout_s)
+            self.waits_for_each = True
             if deadline is not None:
                 timeout_s = max(0.0, deadline - time.monotonic())
         if not self.is_ready(key):
@@ -190,9 +176,6 @@ class Gets(Client):
                 if self._await_all(keys, timeout_s):
                     break
                 return self._get_spilled(keys, timeout_s, writable=writable)
-        inline = None if writable or len(keys) < _FEW else self._inline_values(keys)
-        if inline is not None:
-            return inline
         value = self.objects.value
         try:
             return [
@@ -208,21 +191,6 @@ class Gets(Client):
         except Exception:
             for key in keys:
                 value(key, results[key], writable=writable)  # As in get_one().
-            raise
-
-    def _inline_values(self, keys: list[Key]) -> list[Any] | None:
-        """Return values that have come in messages; None: one has not, or is an error."""
-        outcomes = list(map(self.results.get, keys, itertools.repeat(outcome.ELSEWHERE_OUTCOME)))
-        kinds = set(map(_kind_of, outcomes))
-        if not kinds <= outcome.VALUES:
-            return None
-        decode = blob.decode if outcome.BLOB in kinds else _loads
-        try:
-            return [decode(found) for found in outcomes]  # map() would end at a StopIteration.
-        except errors.ZrayError:
-            raise
-        except Exception:
-            run_all(map(blob.decode, outcomes))  # As in get_one().
             raise
 
     def split_ready(self, refs: list[R], num_returns: int) -> tuple[list[R], list[R]] | None:
@@ -541,19 +509,12 @@ class Gets(Client):
 
     def call_back(self, key: Key, callback: Callable[[], None]) -> bool:
         """Do as when_ready() does, for who reads the inbox and sends what gathers itself."""
-        lock, session = self.lock, self.session
-        lock.acquire()  # As "with" does, for less: a gateway comes here with each call.
-        try:
+        with self.lock:
             if self.is_ready(key):
                 return True
-            session.callbacks.setdefault(key, []).append(callback)
-            session.references.locate(key)
+            self.session.callbacks.setdefault(key, []).append(callback)
+            self.session.references.locate(key)
             return False
-        except BaseException:
-            lock.mend()
-            raise
-        finally:
-            lock.release()
 
     @whole
     def when_item(self, stream: Stream, completion: Key, callback: Callable[[], None]) -> None:

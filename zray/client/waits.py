@@ -23,10 +23,6 @@ if TYPE_CHECKING:
     from zray.client.runtime import Runtime
 
 
-_FEW = 8
-"""Deleting so few items moves less memory than copying the others does."""
-
-
 class Arrivals:
     """Refs whose outcomes are awaited, taken in the order the outcomes come.
 
@@ -87,7 +83,7 @@ def split(
 
     Args:
         client: the runtime of all the refs.
-        refs: ObjectRefs and generators. The list is used up.
+        refs: ObjectRefs and generators.
         keys: the key of each ref, a generator itself.
         generators: those among the refs.
         num_returns: how many to wait for, and how many to return as ready at most.
@@ -102,7 +98,7 @@ def split(
     wait = _Wait(client, keys, distinct, generators, num_returns, fetch=fetch)
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
     left, in_time = timeout_s, True
-    positions = wait.ready_at() if wait.may_be_over() else []
+    positions = wait.ready_at()
     if len(positions) < num_returns and client.session.tasks.are_open_and_quick():
         _read_first(client)
         positions = wait.ready_at()
@@ -143,13 +139,6 @@ class _Wait:
         self.distinct = distinct
         self.generators = generators
         self.num_returns = num_returns
-
-    def may_be_over(self) -> bool:
-        """Whether as many as are wanted may be ready: a look at the few outcomes, not at n refs."""
-        here = self.client.results
-        if self.generators or len(here) * _FEW > len(self.keys):
-            return True
-        return len(here.keys() & self.distinct) >= self.num_returns
 
     def ready_at(self) -> list[int]:
         """Return where the first ready ones are, at most num_returns."""
@@ -199,13 +188,6 @@ class _Wait:
 
 
 def _others(refs: list[Any], positions: list[int]) -> list[Any]:
-    if positions and positions[-1] - positions[0] == len(positions) - 1:
-        del refs[positions[0] : positions[-1] + 1]  # As mostly: none of the others is touched.
-        return refs
-    if len(positions) <= _FEW:
-        for position in reversed(positions):
-            del refs[position]
-        return refs
     others: list[Any] = []
     low = 0
     for position in positions:

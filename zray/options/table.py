@@ -77,7 +77,6 @@ JOURNALED = ("replay", "state")
 
 _NO_FALLBACK = "what finds no node waits for one"
 _NO_MODELS = "models of GPUs are not told apart: give nodes a label, and use label_selector"
-_NO_JOURNAL = "not in this release: an actor's state is not journaled yet"
 
 _ROWS = (
     # What it needs.

@@ -281,7 +281,8 @@ def _encode_carefully(value: Any) -> Encoded:
         collector.stop(refs)
     if sent is None:
         return _encode_by_value(value)
-    return _assemble(sent[0], sent[1], (*sent[2], *refs))
+    inband, buffers, sent_refs = sent
+    return _assemble(inband, buffers, (*sent_refs, *refs))
 
 
 def _encode_by_value(value: Any) -> Encoded:

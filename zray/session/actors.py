@@ -39,6 +39,7 @@ from .references import Key, References
 from .routes import ALIVE, CALLS_TOGETHER, CALLS_TOGETHER_FAR, DEAD, ActorCall, ActorRoute
 
 _ALL = slice(None)
+_ARGUMENTS = 4  # Of a CALL row: actor, number, method, returns, arguments.
 _WITH_OBJECTS = bytes([outcome.RECORD])
 NOTHING_LOST = -1
 """In place of the last call that had begun: the next life knows what came of each."""
@@ -87,11 +88,8 @@ class ActorCalls:
             route.pending_bytes += len(arguments)
         if arguments is None or route.unready:
             self._line_up(route, call)
-        elif route.process is None:
+        else:
             self._ready(route, call)
-        else:  # As mostly: the same for less.
-            route.outgoing.append((route.actor, number, call.method, call.returns, arguments))
-            self.dirty[route.actor] = route
 
     def _line_up(self, route: ActorRoute, call: ActorCall) -> None:
         """Some calls wait: this one does if it is of their line, or not ready itself."""
@@ -226,7 +224,7 @@ class ActorCalls:
             if route.process is not None and calls:
                 route.resent = False
                 is_short = route.pending_bytes <= CALLS_BYTES_MAX and len(calls) <= CALLS_MAX
-                if is_short and (len(calls) > 1 or calls[0][4][:1] != _WITH_OBJECTS):
+                if is_short and (len(calls) > 1 or calls[0][_ARGUMENTS][:1] != _WITH_OBJECTS):
                     fields = (PROTOCOL_VERSION, messages.CALL, 0, calls, route.incarnation)
                     row = (route.process, packb(fields), ())
                     # Outbox.message() and at_once() spelled out: this is in the way of each call.
@@ -255,7 +253,8 @@ class ActorCalls:
     ) -> None:
         """Send the calls of these routes in messages of a bounded size, and forget them there."""
         sent = [route.outgoing.clear for route in routes]
-        if len(calls) == 1 and (keys := self._to_transfer(worker, routes[0], calls[0][4])):
+        keys = self._to_transfer(worker, routes[0], calls[0][_ARGUMENTS]) if len(calls) == 1 else []
+        if keys:
             held, told = self.references.transfer(worker, keys)
             fields, holds = (calls, incarnation), (packb(held),)
             then = [*told, *sent]
@@ -270,7 +269,7 @@ class ActorCalls:
         nbytes = 0
         for call in calls:
             message.append(call)
-            nbytes += len(call[4])
+            nbytes += len(call[_ARGUMENTS])
             if nbytes > CALLS_BYTES_MAX or len(message) == CALLS_MAX:
                 self.outbox.message(worker, messages.CALL, message, incarnation)
                 message, nbytes = [], 0

@@ -37,12 +37,13 @@ class ReadyTasks(dict[int, ReadyTask]):
             task_class, arguments, _keep, inputs = head
             tasks, nbytes = [head], len(arguments)
             for task in map(self.get, range(first + 1, first + task_class.together)):
-                if task is None or task[0] is not task_class or task[3] != inputs:
+                if task is None or nbytes >= BATCH_BYTES_MAX:
                     break
-                if nbytes >= BATCH_BYTES_MAX:
+                its_class, its_arguments, _keep, its_inputs = task
+                if its_class is not task_class or its_inputs != inputs:
                     break
                 tasks.append(task)
-                nbytes += len(task[1])
+                nbytes += len(its_arguments)
             yield first, tasks
 
     def left(self, first: int, count: int) -> None:

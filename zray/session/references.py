@@ -222,8 +222,7 @@ class References:
                 and not (unheard.keys or self.contained or key in self.units)
                 and key not in self.registered
             ):
-                # As mostly: a small value that nobody else has. Both in one step.
-                run_all(map(results.pop, map(called, (garbage.popleft,))))
+                run_all(map(results.pop, map(called, (garbage.popleft,))))  # Small and unshared.
                 continue
             units = self.units.get(key, 0)
             if unheard.keys and key in unheard.keys:

@@ -17,7 +17,7 @@ import msgpack
 import pytest
 
 from zray.client.gets import Gets
-from zray.client.waits import Arrivals, keys_left, split
+from zray.client.waits import Arrivals, split
 from zray.protocol import frames, messages, outcome
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
@@ -53,8 +53,6 @@ class Client:
             machine.results = self.results
         self.lock = contextlib.nullcontext()
         self.garbage: deque[Key] = deque()
-        self.left_by_wait: list[Any] = []
-        self.follows_another = True
         self.inbox: deque[list[int]] = deque()
         self.function = self.session.tasks.declare(TaskSpec(b"f", "f", {}, 1, 1, None, 0, {}, 0))
 
@@ -241,26 +239,3 @@ def test_a_short_look_leaves_alone_what_takes_a_long_one(client: Any) -> None:
     client.results[refs[0].key] = outcome.ELSEWHERE_OUTCOME
     assert Gets.split_ready(client, list(refs), 1) == ([refs[1]], [refs[0], *refs[2:]])
     client.results[refs[0].key] = VALUE
-
-
-def test_what_a_wait_has_left_is_known_where_it_comes_again_as_it_was(client: Any) -> None:
-    refs = client.submit(200)
-    _arrive(client, refs[:3])
-    ready, others = split(client, list(refs), _keys(refs), [], 3, None)
-    (known,) = client.left_by_wait
-    assert (ready, others) == (refs[:3], refs[3:])
-    assert known == (_keys(others), set(_keys(others)))
-    (more,) = client.submit(1)
-    ended: Any = ObjectRef(Client(), others[50].key)  # type: ignore[arg-type]
-    for given, is_known in (
-        (others, True),
-        ([*others, more], True),
-        (others[:-1], False),
-        (others[::-1], False),
-        ([*others[:50], more, *others[51:]], False),
-        ([*others[:50], ended, *others[51:]], False),
-        ([object(), *others[1:]], False),
-    ):
-        client.left_by_wait[:] = [known]
-        assert keys_left(client, given) == (known if is_known else ([], set()))
-        assert not client.left_by_wait, "another thread may wait for the same"
