@@ -286,9 +286,10 @@ def _joined(
             continue
         if last is not None:
             work, low, count, values, special, busy_us = last
-            if row[0] is work and row[1] == low + count:
-                special = special or row[4]
-                last = (work, low, count + row[2], [*values, *row[3]], special, busy_us + row[5])
+            next_work, next_low, more, more_values, more_special, more_us = row
+            if next_work is work and next_low == low + count:
+                values, special = [*values, *more_values], special or more_special
+                last = (work, low, count + more, values, special, busy_us + more_us)
                 continue
             yield last
         last = row

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.errors import RemoteProtocolError
 from zray.protocol import messages
+from zray.protocol.work_fields import BATCH_INPUTS
 
 from .objects.locality import inputs_at
 from .processes.peers import Process
@@ -29,9 +30,9 @@ def _submit(node: NodeParts, process: Process, payloads: list[bytes], batches: l
     )
     node.scheduler.books.now = node.loop.now
     inputs = {
-        at: inputs_at(node.objects, batch[7], node.process)
+        at: inputs_at(node.objects, batch[BATCH_INPUTS], node.process)
         for at, batch in enumerate(batches)
-        if len(batch) > 7
+        if len(batch) > BATCH_INPUTS
     }
     node.scheduler.submit(process.identity, batches, payloads, inputs, record=record)
 

@@ -365,7 +365,8 @@ class Catalog:
         self.last_tasks[client] = max(self.last_tasks.get(client, 0), first + count - 1)
         records: list[bytes] = []
         for row, payload in zip(rows, payloads, strict=True):
-            if is_alone and len(payload) >= _LONG_ARGUMENTS_BYTES * row[2]:
+            _class, _first, count, *_rest = row
+            if is_alone and len(payload) >= _LONG_ARGUMENTS_BYTES * count:
                 records.append(
                     msgpack.packb(("took", client, row, references_in_row(row, payload)))
                 )

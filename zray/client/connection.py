@@ -418,17 +418,10 @@ class Client(Sender):
                     with self.lock:
                         session.after_arrival(more_follow=True)
             return
-        lock = self.lock
-        lock.acquire()
-        try:
+        with self.lock:
             session.handle(sender, message, payloads)
             if session.references.news:
                 session.after_arrival(more_follow=True)
-        except BaseException:
-            lock.mend()
-            raise
-        finally:
-            lock.release()
         if session.lost or session.tasks.leases.turn_runs:
             self.background.obeyed()
 

@@ -115,9 +115,7 @@ class Objects:
             found = blob.to_bytes(encoded)
         else:
             extent = self.write(encoded)
-        lock = client.lock
-        lock.acquire()  # As "with" does, for less.
-        try:
+        with client.lock:
             number = session.tasks.take_numbers()
             made = refer(number)
             if found:
@@ -128,11 +126,6 @@ class Objects:
                 session.references.contained[number] = list(encoded.refs)
             if session.references.garbage:
                 session.references.collect()
-        except BaseException:
-            lock.mend()
-            raise
-        finally:
-            lock.release()
         return made
 
     def adopt(self, number: int, offset: int, extent_bytes: int, nbytes: int) -> None:

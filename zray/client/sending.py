@@ -61,7 +61,7 @@ class Sender:
         if send_lock._is_owned():
             self.background.arm()  # A finalizer or handler has come while this thread sends.
             return
-        session, lock = self.session, self.lock
+        session = self.session
         outbox, references = session.outbox, session.references
         # As "with" does, for less: this is in the way of each call.
         if not send_lock.acquire(False):
@@ -72,8 +72,7 @@ class Sender:
             send_lock.acquire()
         began = time.monotonic()
         try:
-            lock.acquire()
-            try:
+            with self.lock:
                 if self.before_flush is not None:
                     self.before_flush()
                 session.gather()
@@ -81,11 +80,6 @@ class Sender:
                 calls, connections = len(outbox.calls), len(outbox.connections)
                 queued = outbox.messages
                 count = len(queued)
-            except BaseException:
-                lock.mend()
-                raise
-            finally:
-                lock.release()
             if session.needs_tick:
                 self.background.obeyed()
             if calls or connections or self.calls.unsent or self.questions.ahead:
@@ -119,16 +113,9 @@ class Sender:
     def _settle_dropped(self) -> None:
         """Give up what was dropped, behind all that somebody may wait for."""
         outbox = self.session.outbox
-        lock = self.lock
-        lock.acquire()
-        try:
+        with self.lock:
             self.session.references.collect()
             calls = len(outbox.calls)
-        except BaseException:
-            lock.mend()
-            raise
-        finally:
-            lock.release()
         if calls:
             self._send_calls(calls, 0)
 

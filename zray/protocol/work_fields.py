@@ -60,6 +60,10 @@ def is_task_number(value: Any) -> bool:
     return type(value) is int and 0 <= value <= TASK_NUMBER_MAX
 
 
+BATCH_INPUTS = 7
+"""The position of the optional last field of a SUBMIT row."""
+
+
 def is_batch(row: Any) -> bool:
     """[class_no, first, count, low, high, mode, retries] of a SUBMIT, perhaps with inputs."""
     if type(row) is not list or not 7 <= len(row) <= 8:
