@@ -532,7 +532,7 @@ class ActorHandle:
         return ActorID(self._route.actor)
 
     def __getattr__(self, name: str) -> ActorMethod:
-        spec = self.__dict__.get("_specs", {}).get(name) or _SYSTEM_METHODS.get(name)
+        spec: Any = self.__dict__.get("_specs", {}).get(name) or _SYSTEM_METHODS.get(name)
         if spec is None:
             raise AttributeError(
                 f"actor class {self.__dict__.get('_class_name')} has no method {name!r}"

@@ -374,6 +374,10 @@ def _variations() -> Iterator[Variation]:
         _all(lambda i: actor.call.remote(same.remote(i))),
         tasks=2,
     )
+    yield from _ways_to_wait()
+
+
+def _ways_to_wait() -> Iterator[Variation]:
     yield Variation("wait, 32 at a time", _waits)
     yield Variation("await asyncio.gather", lambda count: asyncio.run(_gather(count)))
     yield Variation(

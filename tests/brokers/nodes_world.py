@@ -261,6 +261,9 @@ class Node:
         for each in self.processes:
             directory.process_joined(each)
 
+    def process_of(self, _identity: bytes) -> None:
+        """These processes ask without tickets, because their messages are never delayed."""
+
     def send(self, process: bytes, kind: int, rows: list[Any]) -> None:
         """Take LOCATED for a process, or LEFT_BEHIND."""
         receiver = self.processes[process]

@@ -77,9 +77,9 @@ def unpack_record(data: bytes) -> ArgumentRecord:
         fields = unpackb(data[1:], strict_map_key=False)
     else:
         fields = legacy_arguments.record_fields(data)
-    if isinstance(fields[0], bytes):
-        return _new(ArgumentRecord, fields)
-    return ArgumentRecord(StoredValues(*fields[0]), *fields[1:])
+    if not isinstance(fields[0], bytes):
+        fields = (StoredValues(*fields[0]), *fields[1:])
+    return _new(ArgumentRecord, fields)
 
 
 def stored_inputs(data: bytes) -> dict[ObjectId, bytes]:

@@ -89,6 +89,6 @@ def with_arrays(call: list[Any], make_array: Callable[..., Any], *, writable: bo
     args = list(args)
     for position, dtype, shape, memory in arrays:
         array = make_array(dtype, shape, memory)
-        target = kwargs if isinstance(position, str) else args
+        target: Any = kwargs if isinstance(position, str) else args
         target[position] = array.copy() if writable and not array.flags.writeable else array
     return [tuple(args), kwargs]
