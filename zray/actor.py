@@ -416,10 +416,13 @@ class ActorMethod(CalledWithOptions):
         if kwargs or not self._args_min <= len(args) <= self._args_max:
             check_arguments(self._name, self._parameters, len(args), *kwargs)
         runtime = self._runtime
-        if (runtime.lock._is_owned() or runtime.deferred.calls) and runtime.must_defer():
-            encoded = runtime.snapshot(args, kwargs, self._route, self._call_name)
-            return runtime.deferred.add(partial(self._submit, (encoded,), {}), self._returns)
-        return self._submit(args, kwargs)
+        try:
+            if not ((runtime.lock._is_owned() or runtime.deferred.calls) and runtime.must_defer()):
+                return self._submit(args, kwargs)
+        except errors.ReentrantWaitError:
+            pass  # As in zray.put().
+        encoded = runtime.snapshot(args, kwargs, self._route, self._call_name)
+        return runtime.deferred.add(partial(self._submit, (encoded,), {}), self._returns)
 
     def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         runtime, returns = self._runtime, self._returns

@@ -79,11 +79,14 @@ def put(value: Any) -> Any:
     current = runtime()
     if isinstance(value, ObjectRef):
         raise TypeError("zray.put() of an ObjectRef would be a ref to a ref: pass the ref itself")
-    if current.lock._is_owned() and current.is_interrupted():
-        snapshot = Snapshot(value)
-        snapshot.encoded()  # The caller gets the error if the value cannot be pickled.
-        return current.deferred.add(partial(put, snapshot))
-    return current.objects.put(value, partial(ObjectRef, current))
+    try:
+        if not (current.lock._is_owned() and current.is_interrupted()):
+            return current.objects.put(value, partial(ObjectRef, current))
+    except errors.ReentrantWaitError:
+        pass  # A handler needs store memory, and has interrupted a request of its own thread.
+    snapshot = Snapshot(value)
+    snapshot.encoded()  # The caller gets the error if the value cannot be pickled.
+    return current.deferred.add(partial(put, snapshot))
 
 
 def wait(

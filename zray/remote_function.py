@@ -287,20 +287,24 @@ class RemoteFunction(CalledWithOptions):
         elif not self._args_min <= len(args) <= self._args_max:
             inspect.signature(self._function).bind(*args)
         runtime, returns = current.runtime_if_ready(), self._returns
-        if runtime is not None and runtime.lock._is_owned() and runtime.is_interrupted():
+        try:
+            if runtime is not None and runtime.lock._is_owned():
+                runtime.refuse_reentry()
+            if (
+                runtime is None
+                or runtime is not self._runtime
+                or runtime.captured_group is not self._group
+            ):
+                runtime = self._prepare()
+            assert self._task is not None
+            task_class, values, _family = self._task
+            call_args = values + args if values else args
+            streaming = returns == STREAMING
+            number = runtime.submit(task_class, call_args, kwargs, streaming=streaming, name=name)
+        except errors.ReentrantWaitError:  # A handler has interrupted zray in this thread.
+            runtime = current.runtime()
             encoded = runtime.snapshot(args, kwargs)
             return runtime.deferred.add(partial(self._submit_deferred, encoded, name), returns)
-        if (
-            runtime is None
-            or runtime is not self._runtime
-            or runtime.captured_group is not self._group
-        ):
-            runtime = self._prepare()
-        assert self._task is not None
-        task_class, values, _family = self._task
-        if values:
-            args = values + args
-        number = runtime.submit(task_class, args, kwargs, streaming=returns == STREAMING, name=name)
         if runtime.child_made is not None:
             runtime.child_made(number)
         if returns == 1:

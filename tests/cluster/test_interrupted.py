@@ -185,6 +185,28 @@ def test_a_finalizer_that_calls_zray_at_any_line_is_served(echo, name):
     assert zray.get(refs, timeout=TIMEOUT_S) == list(range(len(refs)))
 
 
+@pytest.mark.parametrize("name", ["put", "task", "actor"])
+def test_a_finalizer_may_need_store_memory_while_its_thread_talks_to_the_node(echo, name):
+    send = {"put": zray.put, "task": same.remote, "actor": echo.same.remote}[name]
+    sent: list[Any] = []
+
+    def fresh(number: int) -> bytes:
+        return bytes([number % 251]) * (300_000 + 4096 * number)  # No idle extent has this size.
+
+    def finalizer() -> None:
+        if zray.current.runtime().calls.unsent or zray.current.runtime().questions.lock.is_mine:
+            sent.append(send(fresh(len(sent))))
+
+    def call() -> Any:
+        kv.put("key", b"value")
+        return kv.get("key")
+
+    assert call() == calling_everywhere(call, finalizer) == b"value"
+    assert len(sent) > 30
+    for number, ref in enumerate(sent):
+        assert zray.get(ref, timeout=TIMEOUT_S) == fresh(number)
+
+
 NEEDED: dict[str, Callable[[], object]] = {
     "map": lambda: zray.get(same.map(range(3)), timeout=TIMEOUT_S) == [0, 1, 2],
     "actor": lambda: zray.get(Echo.remote().same.remote(1), timeout=TIMEOUT_S) == 1,

@@ -231,6 +231,7 @@ class Client(Sender):
             self.lock._is_owned()
             or self.send_lock._is_owned()
             or (self.io_lock._is_owned() and self.inbox.was_cut_off)
+            or (self.questions.has_refused and self.questions.lock._is_owned())
         ) and self.is_interrupted():
             raise errors.ReentrantWaitError(REENTRANT)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s

@@ -8,6 +8,7 @@ Never   waits beside the stream: the thread that asks reads it.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -16,6 +17,7 @@ from zray import errors
 from zray.protocol import frames, messages
 from zray.protocol.limits import GOODBYE_TIMEOUT_S
 from zray.serialization.exceptions import decode_exception
+from zray.signals.interruptions import REENTRANT, is_within_another_call
 from zray.signals.locks import OwnLock
 from zray.signals.steps import at_once, called, run_all
 
@@ -78,6 +80,16 @@ class Questions:
         """Not answered yet, in the order the node was asked."""
         self.ahead: list[tuple[bytes, Question]] = []
         """Nobody waits for these: they leave with the next flush, and wake the node no more."""
+        self.has_refused = False
+        """A handler's request was refused during the current one, and may have been deferred."""
+
+    def _begin(self) -> None:
+        """Refuse a handler's request if its thread is in the middle of using the stream."""
+        self._client.check_usable()
+        is_in_use = self.lock._is_owned() or self._client.send_lock._is_owned()
+        if is_in_use and is_within_another_call(sys._getframe(1)):
+            self.has_refused = True
+            raise errors.ReentrantWaitError(REENTRANT)
 
     def ask(
         self, question: Question, kind: int, *fields: Any, then: Callable[[], object] = bool
@@ -91,9 +103,10 @@ class Questions:
             then: a function of C for the step that sends it: it notes who is to have the answer.
         """
         client = self._client
-        client.check_usable()
+        self._begin()
         try:
             with self.lock:
+                self.has_refused = False
                 client.flush()
                 # One that was cut off is answered first, so that answers come in order.
                 while self._owed and self._take_answer():
@@ -138,7 +151,7 @@ class Questions:
     def await_answer(self, question: Question) -> Any:
         """Return the answer to what a flush has asked; raises the error that it is."""
         if question.answer is None:
-            self._client.check_usable()
+            self._begin()
             try:
                 with self.lock:
                     self._read_until_answered(question)
