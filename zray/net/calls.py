@@ -31,7 +31,6 @@ class Calls:
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
-        self._send = sock.send
         self.answers: deque[bytes] = deque()
         """Read and not taken."""
         self._outflow = Outflow(sock)
@@ -52,9 +51,6 @@ class Calls:
 
         Raises OSError where the node is gone.
         """
-        if len(messages) == 1 and not self.unsent:  # As mostly.
-            self._send_one(messages[0], then)
-            return
         parts: list[bytes] = []
         for message in messages:
             parts += (_LENGTH.pack(len(message)), message)
@@ -64,20 +60,6 @@ class Calls:
         ]
         at_once(partial(self._outflow.pieces.extend, pieces), then)
         patiently(self._outflow.push)
-
-    def _send_one(self, message: bytes, then: Callable[[], object]) -> None:
-        """Do what is left of send() for one message, for half: it is in the way of each call."""
-        data, taken = _LENGTH.pack(len(message)) + message, list[int]()
-        at_once(partial(self.unsent.append, (data, taken)), then)
-        try:
-            taken.extend(map(self._send, (data,)))
-        except OSError:
-            patiently(self._outflow.push)  # An error that lasts comes again.
-            return
-        if taken[0] == len(data):
-            self.unsent.popleft()
-        else:
-            patiently(self._outflow.push)
 
     def receive(self) -> bool:
         """Wait until there is an answer; False at the stream's end.
