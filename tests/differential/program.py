@@ -345,8 +345,10 @@ def tasks(step):
 
 def kept_arguments(step):
     task = step.task(cache)
-    for index in range(150):
-        value = random_array(step.rng, step.rng.randint(80 * KIB, step.rng.choice((1, 1, 4)) * MIB))
+    for index in range(250):
+        # The first 150 are mostly objects of their own, and the rest fill several slabs.
+        sizes = (80 * KIB, step.rng.choice((1, 1, 4)) * MIB) if index < 150 else (KIB, 96 * KIB)
+        value = random_array(step.rng, step.rng.randint(*sizes))
         request = (step.rng.random() < 0.1, value)
         ref = task.remote(zray.put(request) if step.rng.random() < 0.1 else request)
         step.observe(f"call {index}", zray.get(ref))

@@ -19,6 +19,18 @@ def test_a_random_program_matches_the_reference(case):
         pytest.fail(report, pytrace=False)
 
 
+@pytest.mark.cluster
+@pytest.mark.slow
+@pytest.mark.timeout(2 * TIMEOUT_S)
+@pytest.mark.parametrize(
+    "kinds", ["tasks-after_shutdown", "kept_arguments", "changing_classes", "map_reused_output"]
+)
+def test_steps_that_release_0_1_got_wrong_match_the_reference(kinds):
+    """tests/mutants/values.py puts each of these faults back."""
+    if report := run(Case(seed=1, nodes=1, only=tuple(kinds.split("-")))):
+        pytest.fail(report, pytrace=False)
+
+
 def test_the_reference_copies_arguments_and_results():
     value = [bytearray(100_000), 0]
     before = describe(value)

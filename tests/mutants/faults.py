@@ -1,7 +1,7 @@
 """The list: what is changed where, and which test fails then.
 
 What    Faults in what the GCS commits: its log, the tables behind it, the batches, its voters; and
-        those of recovery.py, homes.py, voters.py, short_ways.py and submission.py.
+        those of the other modules of this package.
 Never   has a fault whose place is gone: tests/house/test_mutants.py looks for each.
 """
 
@@ -12,6 +12,7 @@ from tests.mutants.homes import HOMES
 from tests.mutants.recovery import RECOVERY
 from tests.mutants.short_ways import SHORT_WAYS
 from tests.mutants.submission import SUBMISSION
+from tests.mutants.values import VALUES
 from tests.mutants.voters import VOTERS
 
 _LOG = "tests/brokers/gcs/test_log.py::"
@@ -257,4 +258,5 @@ FAULTS = (
     *VOTERS,
     *SHORT_WAYS,
     *SUBMISSION,
+    *VALUES,
 )

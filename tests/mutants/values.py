@@ -1,0 +1,38 @@
+"""Violations of the value contract, each of which a random program must find."""
+
+from __future__ import annotations
+
+from tests.mutants.fault import Fault
+
+_TEST = "tests/differential/test_differential.py -k "
+
+VALUES = (
+    Fault(
+        "values: the store reuses memory that a disconnected program still maps",
+        "brokers/ends.py",
+        "        node.store.retain_mapped(identity)\n",
+        "        pass\n",
+        _TEST + "after_shutdown",
+    ),
+    Fault(
+        "values: a kept argument is a view of a slab that later calls reuse",
+        "zray/client/objects.py",
+        "view = self.segment.readable(offset + begin, nbytes)",
+        "view = self.segment.writable(offset + begin, nbytes)",
+        _TEST + "kept_arguments",
+    ),
+    Fault(
+        "values: a class that changes back keeps its later state",
+        "zray/serialization/class_cache.py",
+        "if loaded is None or not (loaded.is_local or loaded.reuse()):",
+        "if loaded is None:",
+        _TEST + "changing_classes",
+    ),
+    Fault(
+        "values: a map encodes its results after the function has reused them",
+        "actors/interrupts.py",
+        "append(value if type(value) in PLAIN else encode(value))",
+        "append(value)",
+        _TEST + "map_reused_output",
+    ),
+)
