@@ -17,6 +17,7 @@ from zray.protocol.limits import INLINE_BYTES_MAX, SLAB_PART_BYTES_MIN
 from zray.refs import ObjectRef
 from zray.serialization import arrays, blob
 from zray.serialization.blob import PLAIN
+from zray.serialization.sending import INBAND_BUFFER_BYTES_MAX
 
 if TYPE_CHECKING:
     from zray.client.gets import Gets
@@ -100,7 +101,7 @@ def encode_arguments(
     arguments = Arguments()
     ref_args = arguments.ref_args
     found_arrays: dict[Position, Any] = {}
-    needs_pickler = False
+    needs_pickler, array_bytes = False, 0
     positional: Any = list(args)
     named: Any = kwargs and {**kwargs}
     given: Any = (*enumerate(args), *kwargs.items()) if kwargs else enumerate(args)
@@ -116,12 +117,13 @@ def encode_arguments(
             (positional if type(position) is int else named)[position] = None
         elif kind is arrays.array_type or (arrays.learn() and kind is arrays.array_type):
             found_arrays[position] = value
+            array_bytes += value.nbytes
         elif isinstance(value, Arguments):
             return value
         else:
             needs_pickler = True
-    # An array stays in the pickle if another argument might contain it.
-    if found_arrays and not (needs_pickler or pickle_arrays):
+    # Arrays stay in the pickle if they are small, or if another argument might contain one.
+    if array_bytes >= INBAND_BUFFER_BYTES_MAX and not (needs_pickler or pickle_arrays):
         arguments.arrays = _encode_arrays(found_arrays)
         for position in arguments.arrays:
             (positional if type(position) is int else named)[position] = None

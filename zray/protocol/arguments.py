@@ -1,6 +1,6 @@
 """The argument record: the one wire format for the arguments of a task or an actor call.
 
-A record has an entry for each argument that is a reference or an array. All other arguments
+A record has an entry for each argument that is a reference or a large array. All other arguments
 are pickled together as ``values``, so that an object which two of them share arrives as one object.
 A record that has nothing but inline ``values`` is sent as those bytes alone.
 

@@ -32,7 +32,7 @@ Sent = tuple[bytes, tuple[memoryview, ...], tuple[Any, ...]]
 
 _LOADERS = frozenset(
     (
-        *(class_cache.load_class, class_cache.included_class),
+        *(arrays.array, class_cache.load_class, class_cache.included_class),
         *(closures.make_function, closures.set_function_state),
     )
 )
