@@ -232,7 +232,7 @@ def _worker_left(node: NodeParts, job: str) -> None:
     if job in node.scheduler.ended_jobs and not any(
         job_of(worker.env) == job for worker in node.scheduler.workers.values()
     ):
-        node.catalog.forget_lineage(job)
+        _forget_lineage(node, job)
 
 
 def _driver_left(node: NodeParts, process: Process) -> None:
@@ -260,6 +260,10 @@ def job_left(node: NodeParts, job: str) -> None:
             node.dispatcher.kill(actor.actor, "its driver has ended", no_restart=True)
     node.scheduler.job_ended(job)
     node.objects.reconstruction.job_ended(job)
+    _forget_lineage(node, job)
+
+
+def _forget_lineage(node: NodeParts, job: str) -> None:
     node.catalog.forget_lineage(job)
     if node.cluster is not None:
         node.cluster.lineage.job_ended(job)

@@ -1,9 +1,7 @@
 """Requests of a client to its node, and their answers.
 
-What    The node answers in the order it was asked. A question whose caller an exception has ended
-        is still owed its answer: whoever asks next takes that first, and gives it to the question,
-        where who has kept it finds what came of it.
-Never   waits beside the stream: the thread that asks reads it.
+The node answers in order, and the thread that asks reads the stream itself. If an exception ends a
+request early, the next request first reads the pending answer and stores it in its Question.
 """
 
 from __future__ import annotations
@@ -66,11 +64,7 @@ class Question:
 
 
 class Questions:
-    """All that one client has asked.
-
-    Args:
-        client: whose they are.
-    """
+    """The requests of one client."""
 
     def __init__(self, client: _Client) -> None:
         self._client = client

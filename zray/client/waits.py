@@ -1,9 +1,6 @@
 """Waits for some of many refs: zray.wait(), and results in the order they come.
 
-What    split() sorts refs into ready and not; Arrivals hands out refs as their outcomes arrive.
-        Both follow what the session says of each arrival, so that n outcomes cost n steps and
-        not a look at all refs for each.
-Never   reads a value.
+split() and Arrivals watch the session for arrivals, so n outcomes cost n steps and not n scans.
 """
 
 from __future__ import annotations
