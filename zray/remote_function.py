@@ -345,10 +345,11 @@ class RemoteFunction(CalledWithOptions):
 
         Of several iterables each task gets an item, and the shortest one ends it, as in map().
         """
-        self._check_map(1 + len(others))
         if not others:
             runtime, task_class = self._without_values()
+            self._check_map(1)
             return runtime.submit_map(task_class, items)
+        self._check_map(1 + len(others))
         if self._spread is None:
             self._spread = RemoteFunction(_spreading(self._function), self._options)
         calls: Iterable[Any] = zip(items, *others, strict=False)
