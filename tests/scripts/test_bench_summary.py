@@ -22,14 +22,14 @@ def call(what: str, **cells: Any) -> dict[str, Any]:
     return {"what": what, "p50 µs": None, "per s": None, **cells}
 
 
-def test_a_variation_that_costs_half_more_than_its_budget_fails_the_run() -> None:
+def test_a_variation_that_costs_half_more_than_its_alarm_fails_the_run() -> None:
     found = answer(
         "variations",
         "one-driver",
-        {"what": "held", "ratio": 2.9, "budget": 2.0},
-        {"what": "missed", "ratio": 3.1, "budget": 2.0},
+        {"what": "held", "µs": 29.0, "alarm µs": 20.0},
+        {"what": "missed", "µs": 31.0, "alarm µs": 20.0},
     )
-    assert variations.missed(found.curves) == "missed: 3.1 plain tasks, and 2.0 are the budget"
+    assert variations.missed(found.curves) == "missed: 31 µs, and the alarm is 20"
 
 
 CALLS = answer(
