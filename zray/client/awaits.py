@@ -1,8 +1,6 @@
 """Futures of asyncio that get the value or the error of a ref: what `await ref` waits for.
 
-What    awaited() returns one. What is here is handed over at once; else the thread that reads calls
-        the loop, once for all that has come meanwhile.
-Never   holds up a loop: it reads a few messages at most.
+The reading thread wakes the loop once for all outcomes that have arrived since the last wake.
 """
 
 from __future__ import annotations
@@ -36,11 +34,7 @@ def awaited(ref: Ref, loop: asyncio.AbstractEventLoop | None = None) -> asyncio.
 
 
 class _Awaits:
-    """What those who await refs in one loop have in common.
-
-    Args:
-        loop: theirs.
-    """
+    """The state that all awaits of one event loop share."""
 
     __slots__ = ("__weakref__", "_here", "_is_called", "_sends", "loop")
 

@@ -419,10 +419,17 @@ class Client(Sender):
                     with self.lock:
                         session.after_arrival(more_follow=True)
             return
-        with self.lock:
+        lock = self.lock
+        lock.acquire()
+        try:
             session.handle(sender, message, payloads)
             if session.references.news:
                 session.after_arrival(more_follow=True)
+        except BaseException:
+            lock.mend()
+            raise
+        finally:
+            lock.release()
         if session.lost or session.tasks.leases.turn_runs:
             self.background.obeyed()
 

@@ -1,9 +1,6 @@
 """The waits of get(): for one value, for many, for a map; and callbacks of who awaits one.
 
-What    Gets returns values as soon as all are here, and raises as soon as one of them has failed,
-        however long the others take. Each message costs a look at what it brought, not at all that
-        is awaited. It is what refs know of their process.
-Never   polls a socket itself: that is Client.
+A get raises as soon as one of its references has failed. Client polls the sockets.
 """
 
 from __future__ import annotations
@@ -112,8 +109,16 @@ class Gets(Client):
         key = ref.key
         try:
             found = self.results.get(key)
+            if found is None and type(key) is int and key not in self.session.references.adopted:
+                # Only the outcome itself changes this condition, so C code can watch for it.
+                came = partial(self.results.__contains__, key)
+                deadline = timeout_s and time.monotonic() + timeout_s
+                if not self.wait_until(came, timeout_s, first=key, only=key):
+                    raise self._timed_out([key], timeout_s)
+                timeout_s = deadline and max(0.0, deadline - time.monotonic())
+                found, self.waits_for_each = self.results.get(key), True
             if found is None or found[0] == _ELSEWHERE:
-                self._await_one(key, timeout_s)
+                self.await_keys([key], timeout_s)
                 found = self.results[key]
             if found[0] == _PICKLE and not writable:
                 try:
@@ -125,19 +130,6 @@ class Gets(Client):
         except BaseException:
             self.put_right()
             raise
-
-    def _await_one(self, key: Key, timeout_s: float | None) -> None:
-        if type(key) is int and key not in self.session.references.adopted:
-            deadline = None if timeout_s is None else time.monotonic() + timeout_s
-            # Nobody but the outcome itself will change this: C code can watch for it.
-            came = partial(self.results.__contains__, key)
-            if not self.wait_until(came, timeout_s, first=key, only=key):
-                raise self._timed_out([key], timeout_s)
-            self.waits_for_each = True
-            if deadline is not None:
-                timeout_s = max(0.0, deadline - time.monotonic())
-        if not self.is_ready(key):
-            self.await_keys([key], timeout_s)
 
     def heard(self, key: Key) -> None:
         """Somebody has looked at an error that was read for a future."""
@@ -548,11 +540,7 @@ class Gets(Client):
 
 
 class _Items:
-    """The numbers of a map's tasks.
-
-    Args:
-        batches: in the order they were submitted.
-    """
+    """The task numbers of a map, given its batches in the order of submission."""
 
     def __init__(self, batches: list[TaskBatch]) -> None:
         self._firsts = [batch.first for batch in batches]

@@ -1,9 +1,7 @@
 """Values of this process: inline bytes, or extents of the node's shared memory.
 
-What    put() keeps small values as bytes; larger ones are written once into an extent leased
-        from the node, and stay private to this process (no message at all) until their
-        reference escapes or the node asks.
-Never   decides which extent is written to: extents.py does.
+put() keeps a small value as bytes and writes a larger one into an extent (extents.py). The value
+stays private to this process until its reference escapes or the node asks for it.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ class Sender:
         if send_lock._is_owned():
             self.background.arm()  # A finalizer or handler has come while this thread sends.
             return
-        session = self.session
+        session, lock = self.session, self.lock
         outbox, references = session.outbox, session.references
         # As "with" does, for less: this is in the way of each call.
         if not send_lock.acquire(False):
@@ -72,7 +72,8 @@ class Sender:
             send_lock.acquire()
         began = time.monotonic()
         try:
-            with self.lock:
+            lock.acquire()
+            try:
                 if self.before_flush is not None:
                     self.before_flush()
                 session.gather()
@@ -80,6 +81,11 @@ class Sender:
                 calls, connections = len(outbox.calls), len(outbox.connections)
                 queued = outbox.messages
                 count = len(queued)
+            except BaseException:
+                lock.mend()
+                raise
+            finally:
+                lock.release()
             if session.needs_tick:
                 self.background.obeyed()
             if calls or connections or self.calls.unsent or self.questions.ahead:
@@ -113,9 +119,16 @@ class Sender:
     def _settle_dropped(self) -> None:
         """Give up what was dropped, behind all that somebody may wait for."""
         outbox = self.session.outbox
-        with self.lock:
+        lock = self.lock
+        lock.acquire()
+        try:
             self.session.references.collect()
             calls = len(outbox.calls)
+        except BaseException:
+            lock.mend()
+            raise
+        finally:
+            lock.release()
         if calls:
             self._send_calls(calls, 0)
 

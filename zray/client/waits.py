@@ -21,11 +21,7 @@ if TYPE_CHECKING:
 
 
 class Arrivals:
-    """Refs whose outcomes are awaited, taken in the order the outcomes come.
-
-    Args:
-        client: the runtime of all the refs.
-    """
+    """Refs whose outcomes are awaited, taken in the order the outcomes come."""
 
     def __init__(self, client: Runtime) -> None:
         self._client = client

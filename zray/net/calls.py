@@ -1,8 +1,6 @@
 """A process's stream of calls to its node, and the answers that come back on it.
 
-What    Calls leave in the order they were queued, each once, and an answer stays here until whoever
-        asked has taken it, at whatever place an exception from outside ends a call.
-Never   matches answers to questions: the node answers in the order it was asked.
+Calls leave once and in order, and answers stay until taken, wherever an exception interrupts.
 """
 
 from __future__ import annotations

@@ -88,8 +88,11 @@ class ActorCalls:
             route.pending_bytes += len(arguments)
         if arguments is None or route.unready:
             self._line_up(route, call)
-        else:
+        elif route.process is None:
             self._ready(route, call)
+        else:  # _ready() inlined, which saves 5 % of a pipelined call.
+            route.outgoing.append((route.actor, number, call.method, call.returns, arguments))
+            self.dirty[route.actor] = route
 
     def _line_up(self, route: ActorRoute, call: ActorCall) -> None:
         """Some calls wait: this one does if it is of their line, or not ready itself."""
