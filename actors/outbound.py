@@ -1,8 +1,6 @@
 """What a worker has to tell: outcomes for callers, progress for the node, items of generators.
 
-What    Results gather for a fraction of a millisecond and leave as one message for each batch or
-        caller. gather() turns them into messages whenever the runtime flushes.
-Never   holds back a result while the worker is idle.
+Results are coalesced into one message for each batch or caller, but never while the worker is idle.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ from zray.protocol.ids import node_of
 from zray.protocol.limits import CALLS_MAX, PROTOCOL_VERSION, RESULT_LINGER_MAX_US, RESULT_LINGER_US
 from zray.protocol.packing import pack_bytes, packb
 from zray.session.outbox import MailboxMessage, packed
-from zray.signals.steps import at_once
+from zray.signals.steps import at_once, called, run_all
 
 from .answers import Answers
 from .work import TaskRange
@@ -136,6 +134,14 @@ class Outbound:
         """
         unsent, outbox = self.unsent, self.runtime.session.outbox
         if not unsent:
+            return
+        if len(unsent) == 1 and len(unsent[0]) == 4:
+            client, number, found, special = unsent[0]
+            self.linger_s = _LINGER_S
+            if self._far:
+                self.answers.left(client, (number,), (found,))
+            row = _replies(client, [number], [found], special, node=self.runtime.node)
+            run_all(map(called, (outbox.messages.append, unsent.__delitem__), (row, 0)))
             return
         gathered = unsent[:]
         rows = list(self._messages(gathered))

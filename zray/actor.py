@@ -1,9 +1,4 @@
-"""Actor classes, handles of actors and their methods.
-
-What    ActorClass (.remote, .options), ActorHandle, ActorMethod; Actor, the base class for those
-        who want type checkers to see all of it; exit_actor().
-Never   runs a method here: the worker that hosts the actor does.
-"""
+"""Actor classes, handles of actors and their methods."""
 
 from __future__ import annotations
 
@@ -415,25 +410,27 @@ class ActorMethod(CalledWithOptions):
         """
         if kwargs or not self._args_min <= len(args) <= self._args_max:
             check_arguments(self._name, self._parameters, len(args), *kwargs)
-        runtime = self._runtime
+        runtime, route, returns = self._runtime, self._route, self._returns
         try:
             if not ((runtime.lock._is_owned() or runtime.deferred.calls) and runtime.must_defer()):
-                return self._submit(args, kwargs)
+                name = self._call_name
+                number = self._call(route, name, returns, args, kwargs, self._retries, self._ref)
+                if runtime.child_made is not None:
+                    runtime.child_made(number)
+                if returns == 1:
+                    return ObjectRef(runtime, number)
+                return refs_of(runtime, number, returns)
         except errors.ReentrantWaitError:
             pass  # As in zray.put().
-        encoded = runtime.snapshot(args, kwargs, self._route, self._call_name)
-        return runtime.deferred.add(partial(self._submit, (encoded,), {}), self._returns)
+        encoded = runtime.snapshot(args, kwargs, route, self._call_name)
+        return runtime.deferred.add(partial(self._submit_deferred, encoded), returns)
 
-    def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        runtime, returns = self._runtime, self._returns
-        number = self._call(
-            self._route, self._call_name, returns, args, kwargs, self._retries, self._ref
-        )
-        if runtime.child_made is not None:
-            runtime.child_made(number)
-        if returns == 1:
-            return ObjectRef(runtime, number)
-        return refs_of(runtime, number, returns)
+    def _submit_deferred(self, encoded: object) -> Any:
+        call: Any = (self._route, self._call_name, self._returns, (encoded,), {})
+        number = self._call(*call, self._retries, self._ref)
+        if self._runtime.child_made is not None:
+            self._runtime.child_made(number)
+        return refs_of(self._runtime, number, self._returns)
 
     def options(self, **options: Any) -> ActorMethod:
         """Return the method with other options for the calls made through it."""

@@ -1,9 +1,7 @@
 """Extents of the node's shared memory that this process may write to.
 
-What    Those of dropped private objects are kept warm for the next ones: first touch of memory
-        costs 1 GB/s, reuse 13 GB/s. One that was taken and has no name yet is given back where an
-        exception ends the call that took it.
-Never   allocates memory itself: the node's allocator is the only one. Touches no page.
+Extents of dropped objects are reused, because new memory is written at 1 GB/s and warm memory at
+13 GB/s. An extent that was taken but not named is given back if an exception ends the call.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """What a client sends: calls to its node, and messages to whomever they are for.
 
-What    Sender turns what the session has gathered into bytes, calls before messages, and says when
-        something that was added leaves.
-Never   reads, or decides what is sent.
+Sender writes what the session has queued, calls before messages, and decides when to flush.
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
 """What numpy pickles slowly: its arrays and scalars, anywhere in a value.
 
-What    reducers has the functions that pickle objects of numpy's in a third of the time,
-        array() reads what they have written. described() and rebuilt() do the same for an array
-        that is a whole blob, which needs no pickle.
-Never   imports numpy before the program has; keeps what only numpy's own pickle keeps: those
-        objects are left to it.
+The reducers take a third of numpy's time, and leave to numpy what only its own pickle preserves.
+described() and rebuilt() need no pickle at all. This module never imports numpy before the program.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""What a process knows of one actor, and of each call to it that has no outcome yet.
-
-What    ActorRoute has the calls under way, and says when there is no room for another.
-Never   sends anything, or ends a call: ActorCalls does (actors.py).
-"""
+"""What a process knows of one actor, and of each call to it that has no outcome yet."""
 
 from collections import deque
 from collections.abc import Sequence

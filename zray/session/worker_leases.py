@@ -30,9 +30,12 @@ from zray.protocol.limits import (
     BATCH_TASKS,
     LEASED_BACKLOG_US,
     LEASED_TASK_US,
+    PROTOCOL_VERSION,
     WORTH_A_WORKER_US,
 )
+from zray.protocol.packing import packb
 from zray.protocol.units import CPU, RESOURCE_UNITS
+from zray.signals.steps import at_once
 
 if TYPE_CHECKING:
     from .batches import Shape, TaskBatch, TaskClass
@@ -225,11 +228,12 @@ class WorkerLeases:
             held, told = references.transfer(lease.worker, keys - lease.transferred)
             lease.transferred = keys
             steps += told
-        items = (batch.first, batch.count, 0, batch.count, batch.mode)
-        fields = (references.process, task_class.number, spec, *items, (), held)
-        self._outbox.message(
-            lease.worker, messages.RUN, *fields, payloads=(batch.payload,), then=steps
-        )
+        header = packb((
+            PROTOCOL_VERSION, messages.RUN, 1, references.process, task_class.number, spec,
+            batch.first, batch.count, 0, batch.count, batch.mode, (), held,
+        ))  # fmt: skip
+        row = (lease.worker, header, (batch.payload,))
+        at_once(partial(self._outbox.messages.append, row), *steps)
 
     # -- events ----------------------------------------------------------------------------------
 

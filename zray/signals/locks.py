@@ -1,9 +1,7 @@
 """Locks that outlive the call that took them.
 
-What    An exception from outside (see steps.py) may end a call after it has taken a lock, or
-        before it gives it back. OwnLock knows its thread, so that put_right() of the client can let
-        go of it; StateLock has what it guards put right as well.
-Never   is released by a thread that does not hold it.
+An asynchronous exception (steps.py) may leave a lock held. OwnLock knows its thread, so the
+client's put_right() can release it. StateLock also repairs the state that it guards.
 """
 
 from __future__ import annotations
