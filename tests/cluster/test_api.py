@@ -270,7 +270,14 @@ def test_ten_thousand_dropped_refs_leave_nothing():
 
 
 def test_a_queued_task_is_cancelled_before_it_begins(tmp_path):
-    running = [wait_for.remote(str(tmp_path / "go")) for _ in range(2)]
+    @zray.remote
+    def occupy(started):
+        started.touch()
+        wait_until((tmp_path / "go").exists, 60)
+
+    running = [occupy.remote(tmp_path / name) for name in "ab"]
+    # Tasks of another function may start first, so the test waits until both CPUs are taken.
+    wait_until(lambda: all((tmp_path / name).exists() for name in "ab"), 20)
     queued = [double.remote(i) for i in range(50)]
     for ref in queued:
         zray.cancel(ref)

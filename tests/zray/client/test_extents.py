@@ -59,8 +59,9 @@ class Node:
 
     def flush(self) -> None:
         """Send what was asked ahead, and what is said to the node."""
-        packed, steps = self.questions.leaving_ahead()
-        self.calls.send([*self.session.outbox.calls, *packed], lambda: at_once(*steps))
+        with self.send_lock:
+            packed, steps = self.questions.leaving_ahead()
+            self.calls.send([*self.session.outbox.calls, *packed], lambda: at_once(*steps))
         self.session.outbox.calls.clear()
 
     def take(self, nbytes: int) -> tuple[int, int, bool]:
