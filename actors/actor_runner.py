@@ -108,13 +108,13 @@ class ActorRunner:
             workplace.runtime.peers.connect(owner, endpoint)
         instance = Instance(start)
         self.holds_cpu = bool(start.details["resources"].get("CPU"))
-        workplace.show_held(start.details["resources"], start.details["gpus"])
         workplace.runtime.captured_group = captured(instance.place.group)
         began = _now()
         if self.stretch is not None:
             self.stretch.close(began)  # Or it would last until this __init__ has ended.
         raised = None
         try:
+            workplace.show_held(start.details["resources"], start.details["gpus"])
             self._choose_executor(instance)
             make = partial(self._make, instance, start)
             if isinstance(instance.executor, (EventLoop, GroupLoops)):

@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from zray.errors import InternalError
+from zray._syscalls import set_child_subreaper
 
 WORKER_VARIABLE = "ZRAY_WORKER_ID"
 """Of every process that a worker starts, unless it is given an environment of its own."""
@@ -26,8 +26,6 @@ GRACE_S = 0.5
 """Between SIGTERM and SIGKILL: a process may have files to remove."""
 _LOOK_S = 0.02
 _PATIENCE_S = 5.0
-_ADOPT = 36
-"""PR_SET_CHILD_SUBREAPER: orphans below this process become its children."""
 
 
 @dataclass(slots=True)
@@ -129,11 +127,15 @@ def _mark(process: bytes) -> bytes:
 
 def adopt_orphans() -> None:
     """Become the parent of every process below this one whose own parent dies."""
-    if sys.platform == "linux":
-        import ctypes
-
-        if ctypes.CDLL(None, use_errno=True).prctl(_ADOPT, 1, 0, 0, 0):
-            raise InternalError(f"no subreaper: {os.strerror(ctypes.get_errno())}")
+    try:
+        set_child_subreaper()
+    except OSError as error:  # gVisor has no subreapers.
+        print(
+            f"this kernel has no child subreapers ({error.strerror}), so a process that a task"
+            " starts outlives its worker if it leaves the process group or ignores SIGTERM",
+            file=sys.stderr,
+            flush=True,
+        )
 
 
 def lead_group(pid: int = 0) -> None:

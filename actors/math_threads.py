@@ -49,25 +49,35 @@ class MathThreads:
         """What runs from now on holds so many CPUs, in units."""
         if cpus == self._cpus:
             return
-        self._cpus = cpus
         if self._is_ours:
             self._is_ours = os.environ.get(_VARIABLE, "") == self._said  # Or user code says more.
         if self._is_ours:
             os.environ[_VARIABLE] = self._said = str(max(1, cpus // RESOURCE_UNITS))
         if self._loaded and self._said.isdecimal() and int(self._said) != self._loaded:
+            _setter()(int(self._said))
             self._loaded = int(self._said)
-            _setter()(self._loaded)
+        self._cpus = cpus
 
 
 @lru_cache(maxsize=1)
 def _setter() -> Callable[[int], object]:
     """Return what tells numpy's OpenBLAS; another library reads the variable when it is loaded."""
-    with open("/proc/self/maps") as file:
-        paths = {line.split()[-1] for line in file if "openblas" in line}
+    with open("/proc/self/maps", "rb") as file:
+        # The sixth field is the rest of the line: a path may contain spaces.
+        paths = {line.split(None, 5)[-1].rstrip(b"\n") for line in file if b"openblas" in line}
     for path in paths:
-        library = ctypes.CDLL(path)
+        # The loader finds a library by its soname even if an upgrade has deleted the file.
+        path = path.removesuffix(b" (deleted)")
+        library = _loaded_library(path) or _loaded_library(os.path.basename(path))
         for name in _SETTERS:
             if hasattr(library, name):
                 found: Callable[[int], object] = getattr(library, name)
                 return found
     return lambda _count: None
+
+
+def _loaded_library(name: bytes) -> ctypes.CDLL | None:
+    try:
+        return ctypes.CDLL(os.fsdecode(name), os.RTLD_NOLOAD)
+    except OSError:
+        return None

@@ -87,7 +87,6 @@ class TaskRunner:
         queue = workplace.queue
         task_class = work.task_class
         queue.running = work
-        workplace.show_held(task_class.resources, work.gpus)
         place = task_class.place
         if place is None or place.gpus != work.gpus:
             place = Place(task_class.resources, work.gpus, task_class.group)
@@ -185,6 +184,7 @@ class TaskRunner:
     def _load(self, work: TaskRange) -> Sequence[Any] | BaseException:
         try:
             task_class = work.task_class
+            self.workplace.show_held(task_class.resources, work.gpus)
             if task_class.function is None:
                 try:
                     function = self.workplace.load_code(task_class.function_id)

@@ -32,8 +32,8 @@ from zray.remote_function import (
     refs_of,
     returns_of,
 )
-from zray.serialization.functions import twin_of
-from zray.serialization.reducers import reducers_of_refs
+from zray.serialization.annotations import signature_of
+from zray.serialization.reducers import reducers_of_refs, twin_of
 from zray.session.routes import ActorRoute
 
 if TYPE_CHECKING:
@@ -232,7 +232,7 @@ class ActorClass(CalledWithOptions):
     ) -> ActorHandle:
         facts, details = self._facts, self._details
         if kwargs or not facts.args_min <= len(args) <= facts.args_max:
-            inspect.signature(self._cls).bind(*args, **kwargs)
+            signature_of(self._cls).bind(*args, **kwargs)
         assert facts.exported is not None
         _runtime, class_id, refs = facts.exported
         if details["resources"] and runtime.session.tasks.open:

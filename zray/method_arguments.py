@@ -13,6 +13,8 @@ from math import inf
 from types import FunctionType
 from typing import Any
 
+from zray.serialization.annotations import signature_of
+
 ANY = "*_ **__"
 """Takes anything, as far as one can tell."""
 _KINDS = (
@@ -34,7 +36,7 @@ def parameters_of(cls: type, name: str) -> str:
     if not isinstance(static, (FunctionType, staticmethod, classmethod)):
         return ANY
     try:
-        found = inspect.signature(function, follow_wrapped=False).parameters.values()
+        found = signature_of(function, follow_wrapped=False).parameters.values()
     except (TypeError, ValueError):
         return ANY
     own = list(found)

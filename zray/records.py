@@ -28,7 +28,7 @@ def frozen(cls: type[T]) -> type[T]:
 
 
 def _made(cls: Any, methods: dict[str, Any]) -> Any:
-    fields = tuple(vars(cls).get("__annotations__", ()))
+    fields = tuple(cls.__annotations__)
     attributes = {name: value for name, value in vars(cls).items() if name not in _OF_CLASSES}
     defaults = {name: attributes.pop(name) for name in fields if name in attributes}
     given = {"__repr__": _show, "__eq__": _equals, **methods}

@@ -27,6 +27,7 @@ from zray.options.table import TaskOptions
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
 from zray.serialization import constants
+from zray.serialization.annotations import signature_of
 from zray.serialization.reducers import dump_by_value
 from zray.session.batches import TaskClass
 
@@ -281,11 +282,11 @@ class RemoteFunction(CalledWithOptions):
         if kwargs:
             given = (len(args), *kwargs)
             if given not in self._fitting:
-                inspect.signature(self._function).bind(*args, **kwargs)
+                signature_of(self._function).bind(*args, **kwargs)
                 if len(self._fitting) < _VARIANTS_MAX:  # Names for **kwargs may have no end.
                     self._fitting.add(given)
         elif not self._args_min <= len(args) <= self._args_max:
-            inspect.signature(self._function).bind(*args)
+            signature_of(self._function).bind(*args)
         runtime, returns = current.runtime_if_ready(), self._returns
         try:
             if runtime is not None and runtime.lock._is_owned():
@@ -499,6 +500,6 @@ def positional(function: Callable[..., Any]) -> tuple[float, float]:
             return inf, most
         return code.co_argcount - len(function.__defaults__ or ()), most
     try:
-        return fitting(inspect.signature(function).parameters.values())
+        return fitting(signature_of(function).parameters.values())
     except (TypeError, ValueError):
         return 0, inf  # A builtin that does not tell.

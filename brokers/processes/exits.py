@@ -14,6 +14,8 @@ import struct
 from collections.abc import Callable
 from functools import partial
 
+from zray._syscalls import pidfd_open
+
 from .loop import Loop
 
 _PIDFD_GET_INFO = 0xC050FF0B
@@ -41,7 +43,7 @@ class Exits:
     def ends(self, driver: bytes, pid: int) -> None:
         """A driver has said its last word, and lives still."""
         with contextlib.suppress(OSError):  # Some containers forbid it, and old kernels have none.
-            self._descriptors[driver] = os.pidfd_open(pid), pid
+            self._descriptors[driver] = pidfd_open(pid), pid
 
     def left(self, driver: bytes, ended: Ended) -> None:
         """Its session is over: call back when the process is, or now where that can't be seen."""

@@ -20,6 +20,9 @@ from .work import ALONE, Command, Fail, Range, Withdrawn, WorkerState
 if TYPE_CHECKING:
     from zray.protocol.noted_tasks import NotedTasks
 
+CRASHES_BEFORE_START_MAX = 5
+"""A task without retries fails once so many workers have died before they could begin it."""
+
 
 class Crashes:
     """What follows for the tasks of dead workers.
@@ -74,7 +77,12 @@ class Crashes:
             is_blamed = position == 0 and culprit is None and not worker.blameless
             runs_once = work.task_class.runs_once
             if noted is not None and runs_once:
-                self._queue(work)
+                # An error between two tasks may kill every worker that is given this range.
+                work.crashes += is_blamed and not lacks_memory
+                if work.crashes < CRASHES_BEFORE_START_MAX:
+                    self._queue(work)
+                else:
+                    self._fail(work, range(work.low, work.high), reason, lacks_memory)
             elif is_blamed and lacks_memory and not runs_once and work.shape.care != ALONE:
                 self._run_alone(work)
             else:
@@ -144,6 +152,8 @@ def _not_begun(outstanding: list[Range], noted: NotedTasks) -> tuple[list[Range]
         if begun < work.high:
             over = ended.get((work.task_class.client, work.first), set())
             rest = work.tail(begun)
+            if begun > work.low:
+                rest.crashes = 0
             left += rest.without(sorted(item for item in over if begun <= item < work.high))
     return left, culprit
 

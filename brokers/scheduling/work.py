@@ -166,6 +166,7 @@ class Range:
     __slots__ = (
         "alone",
         "count",
+        "crashes",
         "first",
         "high",
         "low",
@@ -202,6 +203,8 @@ class Range:
         self.retries = retries
         self.alone = False
         """Handed out one at a time: its worker's death must be its own doing."""
+        self.crashes = 0
+        """How many workers in a row have died before they began the first of these tasks."""
         self.since = 0.0
         """When its batch came, by the clock of the node's loop; 0: not known."""
         self.record = -1
@@ -246,6 +249,7 @@ class Range:
             self.retries,
         )
         part.alone = self.alone
+        part.crashes = self.crashes
         part.shape = self.shape
         part.record = self.record
         part.since = self.since

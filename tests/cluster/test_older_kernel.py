@@ -24,8 +24,9 @@ PROGRAM = """
 import errno, os
 import numpy as np
 import zray
+from zray._syscalls import memfd_create, pidfd_open
 
-for call in (lambda: os.memfd_create("x"), lambda: os.pidfd_open(os.getpid())):
+for call in (lambda: memfd_create("x", 0), lambda: pidfd_open(os.getpid())):
     try:
         call()
     except OSError as error:

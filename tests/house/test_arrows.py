@@ -17,6 +17,7 @@ from tests.house.sources import PACKAGES, Source, python_files, report
 
 # From the floor up. A module imports its own row and the rows above it in this list.
 LAYERS: tuple[tuple[str, ...], ...] = (
+    ("zray._syscalls",),
     ("zray.errors", "zray.exception_fields", "zray.records", "zray.refusals", "zray.signals*"),
     ("zray.protocol*", "zray.exceptions"),
     ("zray.identities",),
@@ -53,7 +54,7 @@ ROOMS = (
 BROKERS_MAY = (
     *("zray.brokers", "zray.protocol", "zray.net", "zray.errors", "zray.records"),
     "zray.serialization.exceptions",  # To encode errors of the node itself; it decodes none.
-    *("zray.store", "zray.host"),
+    *("zray.store", "zray.host", "zray._syscalls"),
 )
 # A program that serves objects runs their calls as a worker does; who looks into the past of an
 # actor runs them once more.

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from zray import errors
+from zray._syscalls import MFD_CLOEXEC, memfd_create
 from zray.cli.doctor_network import network_findings
 from zray.cli.doctor_verdicts import FAILURE, OK, WARNING, Finding
 from zray.cli.leftovers import is_leftover, node_directories, remove_leftovers
@@ -157,16 +158,8 @@ def _parts(version: str) -> tuple[int, ...]:
 
 
 def _shared_memory() -> Iterator[Finding]:
-    if not hasattr(os, "memfd_create"):
-        yield Finding(
-            "shared memory",
-            WARNING,
-            "no memfd on this system",
-            "objects go to files in the temporary folder instead",
-        )
-        return
     try:
-        descriptor = os.memfd_create("zray-doctor", os.MFD_CLOEXEC)
+        descriptor = memfd_create("zray-doctor", MFD_CLOEXEC)
     except OSError as error:
         yield Finding(
             "shared memory",

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import resource
 
-from zray.store.memory_file import libc
+from zray._syscalls import libc
 
 _LARGEST_BYTES = 32 * 1024 * 1024 - 64 * 1024
 """glibc learns from blocks up to 32 MB."""

@@ -21,7 +21,7 @@ from typing import Any
 from zray import errors
 from zray.host.node_directory import holder_pid
 from zray.host.node_names import fits_sockets, is_text, shown, temporary_folders
-from zray.launch.surroundings import open_standard_streams, refusals_told
+from zray.launch.surroundings import open_standard_streams, refusals_told, require_gil
 from zray.net.poller import is_readable
 from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, NODE_START_TIMEOUT_S
 
@@ -114,6 +114,7 @@ def launch_node(
     Raises NodeStartError with what the node printed where it does not come up, or who does not
     let it in.
     """
+    require_gil()
     open_standard_streams()
     if not sys.executable:
         raise errors.NodeStartError(

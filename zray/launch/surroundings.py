@@ -109,3 +109,17 @@ def refuse_full_table() -> None:
             f"this program has {taken} files open and may have {limit}: zray needs"
             f" {DESCRIPTORS_MIN} more. Raise the limit (ulimit -n), or close some"
         )
+
+
+def require_gil() -> None:
+    """Refuse a free-threaded Python, unless it and its child processes run with the GIL.
+
+    Submission, reference counting and the class cache rely on steps that the GIL makes atomic.
+    """
+    if "t" in sys.abiflags and not (
+        os.environ.get("PYTHON_GIL") == "1" and getattr(sys, "_is_gil_enabled", bool)()
+    ):
+        raise errors.NodeStartError(
+            f"zray does not support free-threaded Python ({sys.version.split()[0]}t) without the"
+            " GIL: use a standard build, or start this one with PYTHON_GIL=1"
+        )

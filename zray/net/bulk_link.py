@@ -18,6 +18,7 @@ from typing import Any
 import zmq
 from zmq.backend import Socket as _Backend
 
+from zray._syscalls import libc
 from zray.protocol.chunks import CHUNK_BYTES
 from zray.protocol.limits import HELLO_TIMEOUT_S
 from zray.records import define
@@ -333,9 +334,7 @@ def _keep_heap() -> None:
     By itself glibc gives the memory of received frames back whenever a few are free and faults it
     in again for the next ones, which was measured to be half of the time of a transfer.
     """
-    import ctypes
-
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = getattr(libc(), "mallopt", None)
     if mallopt is not None:  # Other C libraries keep it anyway, or can't be told.
         mallopt(_M_TRIM_THRESHOLD, _HEAP_KEPT_BYTES)
         mallopt(_M_MMAP_THRESHOLD, 2 * CHUNK_BYTES)

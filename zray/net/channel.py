@@ -15,6 +15,7 @@ from collections import deque
 from functools import partial
 from operator import call, itemgetter
 
+from zray._syscalls import peer_credentials
 from zray.errors import RemoteProtocolError
 from zray.net.descriptors import is_scarce
 from zray.net.outflow import READ_BYTES
@@ -57,8 +58,7 @@ class Channel:
     @property
     def peer_pid(self) -> int:
         """The process that has connected, by the kernel's word; 0 where it says nothing."""
-        credentials = _credentials_of(self.socket)
-        return 0 if credentials is None else credentials[0]
+        return peer_credentials(self.socket).pid
 
     def send(self, message: bytes, descriptors: tuple[int, ...] = ()) -> None:
         """Send all of one message, blocking while the kernel's buffer is full.
@@ -315,15 +315,4 @@ class Listener:
 
 def same_user(sock: socket.SocketType) -> bool:
     """Return whether the peer of a unix stream is this user or root, by the kernel's word."""
-    credentials = _credentials_of(sock)
-    if credentials is None:
-        return True  # The directory's mode 0700 is what keeps others out.
-    return credentials[1] in (os.getuid(), 0)
-
-
-def _credentials_of(sock: socket.SocketType) -> tuple[int, int, int] | None:
-    """Return (pid, uid, gid) of the peer of a unix stream, None where the kernel has no word."""
-    if not hasattr(socket, "SO_PEERCRED"):
-        return None
-    pid, uid, gid = struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-    return pid, uid, gid
+    return peer_credentials(sock).uid in (os.getuid(), 0)

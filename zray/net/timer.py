@@ -6,9 +6,10 @@ Never   is set more often than needed: an earlier time than the one awaited stay
 
 from __future__ import annotations
 
-import ctypes
 import os
 import struct
+
+from zray._syscalls import call_libc, libc
 
 _MONOTONIC = 1
 _ABSOLUTE = 1
@@ -20,11 +21,7 @@ class Timer:
     """Readable from the time of set() on, until clear()."""
 
     def __init__(self) -> None:
-        self._libc = ctypes.CDLL(None, use_errno=True)
-        self._descriptor: int = self._libc.timerfd_create(_MONOTONIC, os.O_CLOEXEC | os.O_NONBLOCK)
-        if self._descriptor < 0:
-            code = ctypes.get_errno()
-            raise OSError(code, os.strerror(code))
+        self._descriptor = call_libc("timerfd_create", _MONOTONIC, os.O_CLOEXEC | os.O_NONBLOCK)
         self._due: float | None = None
 
     def fileno(self) -> int:
@@ -42,7 +39,7 @@ class Timer:
         seconds, fraction = divmod(max(due, 0.0), 1.0)
         # A time of zero would switch it off.
         times = _TIMES.pack(0, 0, int(seconds), max(int(fraction * 1e9), 1))
-        self._libc.timerfd_settime(self._descriptor, _ABSOLUTE, times, None)
+        libc().timerfd_settime(self._descriptor, _ABSOLUTE, times, None)
 
     def clear(self) -> None:
         """Make it unreadable: its time has come."""

@@ -4,7 +4,7 @@ Values      blob.py (the byte layout), sending.py (the picklers), collector.py (
             reducers.py, arrays.py, tensors.py, definitions.py (types that pickle handles badly),
             data.py (values from clients that may not send code)
 Code        functions.py (export by digest), sources.py (source text), import_folders.py,
-            names_of_main.py (lets plain pickle find by-value code in a worker)
+            names_of_main.py (lets plain pickle find by-value code in a worker), annotations.py
 By value    class_cache.py (classes by digest), snapshots.py (proves them unchanged), constants.py,
             class_state.py, sentinels.py, closures.py (functions), made_anew.py (closures as tasks)
 Exceptions  exceptions.py, exception_pickler.py

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from . import names_of_main
+from .annotations import annotations_of
 
 REDUCTION_LEN = 6
 """The length of a reduction with a state setter, which cloudpickle uses to pickle by value."""
@@ -60,6 +61,9 @@ def amend_reduction(cls: type[Any], reduced: Any, *, persistent: bool) -> Any:
         # cloudpickle's skeleton has no slots. Its instances would return with a __dict__, for
         # which the original class has no place.
         arguments[3]["__slots__"] = vars(cls)["__slots__"]
+    if vars(cls).get("__annotate_func__") is not None:
+        # cloudpickle drops the deferred annotations of Python 3.14.
+        attributes["__annotations_cache__"] = annotations_of(cls)
     attributes.pop("__slotnames__", None)  # This cache of pickle's would change the digest.
     history = _histories.setdefault(cls, _History(is_local=True))
     deleted = sorted(history.declared - attributes.keys())

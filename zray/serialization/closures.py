@@ -17,6 +17,7 @@ from typing import Any
 from zray.errors import SerializationError
 
 from . import class_cache, functions, names_of_main, sources
+from .annotations import annotations_of
 from .snapshots import NotCacheableError, global_names, is_by_reference
 
 _MODULE_GLOBALS = ("__name__", "__package__", "__path__", "__file__")
@@ -60,7 +61,7 @@ def reduce_function(function: FunctionType, namespace: dict[str, Any]) -> tuple[
         cells,
         function.__defaults__,
         function.__kwdefaults__,
-        function.__annotations__,
+        annotations_of(function),
         function.__dict__,
     )
     if not any(state):

@@ -11,8 +11,7 @@ import os
 import pickle
 import sys
 import warnings
-from functools import partial, update_wrapper
-from types import FunctionType
+from functools import partial
 from typing import Any
 
 from zray.errors import NotInitializedError, SerializationError, ZrayError
@@ -72,25 +71,6 @@ def load(data: bytes) -> Any:
             f"a function or class could not be loaded in this process: {type(error).__name__}: "
             f"{error}. What it imports by name must be installed on every node"
         ) from error
-
-
-def twin_of(function: FunctionType) -> FunctionType:
-    """Return the same function as another object.
-
-    pickle looks for functions under their names. If it found a class's methods there, they would
-    travel by name and the class by value, and super() in them would mean another class.
-    """
-    twin = FunctionType(
-        function.__code__,
-        function.__globals__,
-        function.__name__,
-        function.__defaults__,
-        function.__closure__,
-    )
-    twin.__kwdefaults__ = function.__kwdefaults__
-    update_wrapper(twin, function)
-    del twin.__wrapped__  # type: ignore[attr-defined]
-    return twin
 
 
 def _name(code: Any) -> str:

@@ -13,11 +13,12 @@ import pickle
 import sys
 from collections import ChainMap
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, update_wrapper
 from types import CodeType, FunctionType
 from typing import Any, ClassVar
 
 from . import class_state, names_of_main, sentinels, sources, tensors
+from .annotations import annotations_of
 from .definitions import REDUCERS
 
 Reducer = Callable[[Any], Any]
@@ -116,7 +117,13 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
             self.sentinels: dict[int, Any] = {}
 
         def reducer_override(self, value: Any) -> Any:
-            reduced = super().reducer_override(value)
+            try:
+                reduced = super().reducer_override(value)
+            except Exception:
+                # cloudpickle reads __annotations__, which may raise from Python 3.14 on.
+                if not isinstance(value, FunctionType):
+                    raise
+                reduced = super().reducer_override(twin_of(value))
             if reduced is NotImplemented:
                 if self.sentinels and type(value) not in custom_reducers:
                     return self.sentinels.get(id(value), reduced)
@@ -127,6 +134,25 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
             return _noted(value, reduced) if isinstance(value, FunctionType) else reduced
 
     return ByValuePickler
+
+
+def twin_of(function: FunctionType) -> FunctionType:
+    """Return a copy of a function, with its annotations evaluated.
+
+    pickle cannot find the copy under its name, and so pickles it by value.
+    """
+    twin = FunctionType(
+        function.__code__,
+        function.__globals__,
+        function.__name__,
+        function.__defaults__,
+        function.__closure__,
+    )
+    twin.__kwdefaults__ = function.__kwdefaults__
+    update_wrapper(twin, function)
+    del twin.__wrapped__  # type: ignore[attr-defined]
+    twin.__annotations__ = annotations_of(function)
+    return twin
 
 
 def _rebuild_code(

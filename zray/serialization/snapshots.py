@@ -35,6 +35,7 @@ from types import (
 from typing import Any
 
 from . import constants
+from .annotations import annotations_of
 
 _ATOMS = frozenset((int, float, bool, type(None), type(Ellipsis), type(NotImplemented)))
 """pickle does not preserve the identity of these, or they are singletons."""
@@ -239,7 +240,7 @@ class Snapshot:
 
     def _add_function(self, function: FunctionType) -> None:
         # Python creates these two on first access, which watch() would take for a change.
-        attributes, annotations = vars(function), function.__annotations__
+        attributes, annotations = vars(function), annotations_of(function)
         self.watch(function)
         names = global_names(function.__code__)
         if names is None or not all(name.startswith("__") for name in attributes):

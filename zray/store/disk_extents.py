@@ -14,10 +14,11 @@ import os
 import threading
 from typing import Any
 
+from zray._syscalls import libc
 from zray.errors import NotInitializedError, OutOfDiskError
 from zray.protocol.outcome import ON_DISK
 
-from .memory_file import PAGE_BYTES, commit, libc
+from .memory_file import PAGE_BYTES, commit
 
 _KEEP_SIZE, _PUNCH_HOLE = 1, 2
 """Flags of fallocate(2)."""

@@ -21,6 +21,7 @@ import struct
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 
+from zray._syscalls import copy_file_range
 from zray.errors import InternalError
 from zray.protocol.ids import ActorId
 from zray.records import frozen
@@ -261,8 +262,9 @@ class Journal:
         left, at = self._end - begin, begin
         os.posix_fallocate(new._descriptor, _PAGE_BYTES, left)
         while at < self._end:
-            at += os.copy_file_range(
-                self._descriptor, new._descriptor, self._end - at, at, _PAGE_BYTES + at - begin
+            write_at = _PAGE_BYTES + at - begin
+            at += copy_file_range(
+                self._descriptor, new._descriptor, self._end - at, read_at=at, write_at=write_at
             )
         _copy_cells(self.cells, new.cells)
         new.cells[_END] = _PAGE_BYTES + left

@@ -8,17 +8,14 @@ Never   maps anything.
 from __future__ import annotations
 
 import errno
-import fcntl
 import mmap
 import os
 import tempfile
-from typing import Any
+
+from zray import _syscalls
+from zray._syscalls import MFD_ALLOW_SEALING, MFD_CLOEXEC, MFD_NOEXEC_SEAL, UNSUPPORTED, libc
 
 PAGE_BYTES = mmap.PAGESIZE
-_MFD_NOEXEC_SEAL = 0x08
-"""Of memfd_create(2); the os module has no name for it."""
-_REFUSED = (errno.ENOSYS, errno.EINVAL, errno.EPERM, errno.EACCES)
-"""What a system says that does not know a call or a flag of it, or does not allow it."""
 _STEP_BYTES = 64 << 20
 """20 to 50 ms of new memory in one system call."""
 
@@ -29,11 +26,11 @@ def memory_file() -> int:
     Where the system has no such files, it is one in the temporary folder, without a name as well.
     """
     # A kernel may insist on the first flag (vm.memfd_noexec), and one before Linux 6.3 refuses it.
-    for flags in (_MFD_NOEXEC_SEAL, 0) if hasattr(os, "memfd_create") else ():
+    for flags in (MFD_NOEXEC_SEAL, 0):
         try:
-            return os.memfd_create("zray-store", flags | os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+            return _syscalls.memfd_create("zray-store", flags | MFD_CLOEXEC | MFD_ALLOW_SEALING)
         except OSError as error:
-            if error.errno not in _REFUSED:
+            if error.errno not in UNSUPPORTED:
                 raise
     with tempfile.TemporaryFile(prefix="zray-store-") as file:
         return os.dup(file.fileno())
@@ -41,12 +38,11 @@ def memory_file() -> int:
 
 def seal(fd: int) -> None:
     """Forbid every process to change the size: a mapping beyond the end is a SIGBUS."""
-    if hasattr(fcntl, "F_ADD_SEALS"):
-        try:
-            fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
-        except OSError as error:
-            if error.errno not in _REFUSED:  # A file in the temporary folder has no seals.
-                raise
+    try:
+        _syscalls.seal_size(fd)
+    except OSError as error:
+        if error.errno not in UNSUPPORTED:  # A file in the temporary folder has no seals.
+            raise
 
 
 def reopen_read_only(fd: int) -> int:
@@ -78,26 +74,3 @@ def commit(fd: int, offset: int, nbytes: int) -> None:
             step = max(PAGE_BYTES, min(step, size) // 2 // PAGE_BYTES * PAGE_BYTES)
         else:
             raise OSError(code, f"no memory for {size} bytes of a file: {os.strerror(code)}")
-
-
-def libc() -> Any:
-    """The C library; ctypes lets go of the GIL around its calls."""
-    global _libc
-    if _libc is None:
-        # With the first use: most workers never need shared memory.
-        import ctypes
-
-        library = ctypes.CDLL(None, use_errno=True)
-        size, number, place = ctypes.c_size_t, ctypes.c_int, ctypes.c_int64
-        library.mmap.restype = ctypes.c_void_p
-        library.mmap.argtypes = (ctypes.c_void_p, size, number, number, number, place)
-        library.munmap.argtypes = (ctypes.c_void_p, size)
-        library.madvise.argtypes = (ctypes.c_void_p, size, number)
-        library.posix_fallocate.argtypes = (number, place, place)
-        if hasattr(library, "fallocate"):  # Linux alone has it.
-            library.fallocate.argtypes = (number, number, place, place)
-        _libc = library
-    return _libc
-
-
-_libc: Any = None

@@ -17,6 +17,8 @@ from typing import NamedTuple
 _RESERVE_SHARE = 8
 _RESERVE_BYTES_MAX = 128 << 20
 """Left for the heaps of all: an eighth of a small limit, 128 MiB of a large one."""
+_RECLAIMABLE = ("inactive_file", "active_file", "slab_reclaimable")
+"""The fields of memory.stat that the kernel frees before it kills a process."""
 _CREDIT_SHARE = 64
 _CREDIT_S = 0.1
 """Looking takes 0.1 to 0.2 ms. So for a moment a small part of what was left is not looked at."""
@@ -76,7 +78,9 @@ class MemoryRoom:
                 "the machine",
             )
         for folder in cgroup_folders(self._root, "memory"):
-            limit = _count(folder / "memory.max")
+            # Above memory.high the kernel does not kill, but it throttles the group to a crawl.
+            limits = (_count(folder / name) for name in ("memory.max", "memory.high"))
+            limit = min((limit for limit in limits if limit is not None), default=None)
             if limit is not None:
                 yield _room_v2(folder, limit, swap_bytes)
             limit = _count(folder / "memory.limit_in_bytes")
@@ -86,7 +90,7 @@ class MemoryRoom:
 
 def _room_v2(folder: Path, limit: int, swap_bytes: int) -> Room:
     cache = _fields(folder / "memory.stat")
-    cached = cache.get("inactive_file", 0) + cache.get("active_file", 0)
+    cached = sum(cache.get(name, 0) for name in _RECLAIMABLE)
     swap_limit = _count(folder / "memory.swap.max")
     if swap_limit is not None:
         used = _count(folder / "memory.swap.current") or 0

@@ -20,7 +20,9 @@ import weakref
 from resource import RUSAGE_SELF, getrusage
 from typing import Any
 
-from .memory_file import PAGE_BYTES, libc, memory_file
+from zray._syscalls import libc
+
+from .memory_file import PAGE_BYTES, memory_file
 
 _MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)
 """Pages are counted when they are written to. Otherwise a store of more than half the memory could

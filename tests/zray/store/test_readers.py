@@ -23,10 +23,11 @@ import numpy as np
 import pytest
 
 from tests.waiting import wait_until
+from zray._syscalls import libc
 from zray.errors import ForkedProcessError, NotInitializedError, OutOfMemoryError
 from zray.serialization import blob
 from zray.store import forked_views, overlay, readers
-from zray.store.memory_file import PAGE_BYTES, libc
+from zray.store.memory_file import PAGE_BYTES
 from zray.store.segment import Segment
 
 MIB = 1 << 20

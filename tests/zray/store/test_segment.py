@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 
 from tests.waiting import wait_until
+from zray import _syscalls
 from zray.errors import ForkedProcessError, ObjectStoreFullError
 from zray.store.segment import Segment, default_capacity_bytes
 
@@ -53,7 +54,6 @@ def test_a_new_segment_takes_no_memory(segment: Segment) -> None:
     assert allocated_bytes(segment) == MIB
 
 
-@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this system has no memfd")
 @pytest.mark.parametrize(
     ("refused", "code", "is_sealed"),
     [
@@ -64,14 +64,14 @@ def test_a_new_segment_takes_no_memory(segment: Segment) -> None:
 def test_a_kernel_that_refuses_a_memory_file_gives_what_it_has(
     monkeypatch: pytest.MonkeyPatch, refused: int, code: int, is_sealed: bool
 ) -> None:
-    create = os.memfd_create
+    create = _syscalls.memfd_create
 
     def refusing(name: str, flags: int) -> int:
         if flags & refused == refused:
             raise OSError(code, os.strerror(code))
         return create(name, flags)
 
-    monkeypatch.setattr(os, "memfd_create", refusing)
+    monkeypatch.setattr(_syscalls, "memfd_create", refusing)
     segment = Segment.create(MIB)
     segment.commit(0, MIB)
     segment.writable(0, 5)[:] = b"hello"
@@ -88,7 +88,7 @@ def test_a_lack_of_descriptors_is_told_and_not_worked_around(
     def refusing(name: str, flags: int) -> int:
         raise OSError(errno.EMFILE, name)
 
-    monkeypatch.setattr(os, "memfd_create", refusing, raising=False)
+    monkeypatch.setattr(_syscalls, "memfd_create", refusing)
     with pytest.raises(OSError, match="zray-store"):
         Segment.create(MIB)
 

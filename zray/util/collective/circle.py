@@ -81,6 +81,7 @@ class Circle:
         rounds[board.lanes.place] = wanted
         fence()
         if min(rounds) >= wanted:
+            fence()  # On aarch64 a read of the lanes could otherwise pass the read of the rounds.
             for rank, place in self._others:
                 if asleep[place]:
                     self._bells.ring(rank)
@@ -103,6 +104,7 @@ class Circle:
                 # Who comes last looks who sleeps after it has written its round.
                 fence()
                 if min(rounds) >= wanted:
+                    fence()
                     return
                 away = [
                     rank

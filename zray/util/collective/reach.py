@@ -10,15 +10,11 @@ from __future__ import annotations
 import ctypes
 import os
 import socket
-import struct
 from collections.abc import Sequence
 from typing import Any
 
-from zray.store.memory_file import libc
+from zray._syscalls import libc, peer_credentials
 from zray.util.collective.lanes import Array
-
-_CREDENTIALS = struct.Struct("3i")
-"""Process, user and group of who is at the other end of a stream."""
 
 
 class _Piece(ctypes.Structure):
@@ -63,11 +59,4 @@ class Reach:
 
 def process_of(stream: socket.socket | None) -> int:
     """Return the process at the other end of a stream, or this one; 0: the system can't tell."""
-    if stream is None:
-        return os.getpid()
-    option = getattr(socket, "SO_PEERCRED", None)
-    if option is None:
-        return 0
-    return int(
-        _CREDENTIALS.unpack(stream.getsockopt(socket.SOL_SOCKET, option, _CREDENTIALS.size))[0]
-    )
+    return os.getpid() if stream is None else peer_credentials(stream).pid
