@@ -34,6 +34,7 @@ def main() -> int:
     parser.add_argument("--life-fd", type=int)
     parser.add_argument("--lock-fd", type=int)
     parser.add_argument("--address", default="")
+    parser.add_argument("--node", type=bytes.fromhex, default=b"")
     parser.add_argument("--begin", action="store_true")
     arguments = parser.parse_args()
     sys.stdout, sys.stderr = LogStream(1), LogStream(2)
@@ -50,6 +51,7 @@ def main() -> int:
             arguments.ready_fd,
             life_fd=arguments.life_fd,
             address=arguments.address,
+            local_node=arguments.node,
             begins=arguments.begin or not arguments.address,  # Nobody could take it in.
         )
     let_signals_in()

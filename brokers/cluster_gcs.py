@@ -319,6 +319,14 @@ class ClusterGcs:
                 # Its tables are of another cluster: what people want of it is theirs to say.
                 node.loop.stop(f"the GCS does not take this node in: {error}")
 
+        def checked(_has_changed: Any, error: errors.GcsError | None) -> None:
+            if type(error) is errors.GcsError:  # After any other error the node joins again.
+                node.loop.stop(f"the GCS does not take this node in: {error}")
+
+        settings = node.settings["cluster"]
+        if settings.get("leases"):
+            fields = (settings["leases"], bool(settings.get("head")))
+            session.ask(Command("LEASE_SETTINGS", fields), checked)
         session.join(
             node.process,
             answered,

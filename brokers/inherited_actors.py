@@ -16,7 +16,6 @@ from zray.protocol.roles import Role
 from zray.store.journal import remove_journal
 
 from .adoptions import Adoptions
-from .dispatching.host_leases import LEASE_S
 from .dispatching.inheritance import Inheritance
 from .processes.jobs import JOB_VARIABLE
 
@@ -156,7 +155,7 @@ class InheritedActors:
 
     def inherit(self, home: NodeId) -> None:
         """This node has the books of a dead one: take its actors on."""
-        node, now = self._node, self._node.loop.now
+        node = self._node
         cause = f"its home, node {home.hex()}, is dead"
         actors = self.machine.taken(home)
         gcs = self._cluster.gcs
@@ -185,7 +184,7 @@ class InheritedActors:
             self._taken.add(actor.actor)
         self.adoptions.hear_out()
         self._end_orphans()
-        self._names_at[home] = now + LEASE_S + _MARGIN_S
+        self._names_at[home] = self._membership.dead_leases_end_at + _MARGIN_S
         print(f"{len(actors)} actors of node {home.hex()} go on under this one", flush=True)
 
     def open(self) -> None:

@@ -49,7 +49,8 @@ def settings_of(settings: dict[str, Any], own: str, known: Iterable[str]) -> dic
     former = settings["cluster"]
     join = list(dict.fromkeys((*former.get("join", ()), *known)))
     again: dict[str, Any] = {
-        **former,
+        # The cluster has the lease settings by now, and may have been given newer ones.
+        **{name: value for name, value in former.items() if name != "leases"},
         "life": int(former.get("life", 1)) + 1,
         "join": [address for address in join if address != own][:_ADDRESSES_MAX],
     }

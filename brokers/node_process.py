@@ -220,7 +220,6 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
         node_port.remember(node.directory, cluster.inbox.port)
     except OSError as error:
         _note(f"started again, this node will have another port: {error}")
-    cluster.membership.fence_s = float(settings.get("fence_s", cluster.membership.fence_s))
     if node.role is Role.NODE:
         cluster.cluster_gcs.keeper = keeper = TablesKeeper(cluster)
         if settings.get("head") or keeper.is_wanted(default=bool(settings.get("voter"))):

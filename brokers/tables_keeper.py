@@ -71,6 +71,7 @@ class TablesKeeper:
         address = cluster.inbox.address
         process = GcsProcess(
             os.path.join(node.directory, "cluster-gcs"),
+            node=node.process,
             address=address,
             begins=begins,
             awaits=awaits,

@@ -20,7 +20,7 @@ from ..processes.loop import Loop
 from ..processes.workers import Workers
 from .dispatcher import Dispatcher, Start
 from .fences import ActorFences, FreeName
-from .host_leases import LEASE_S, HostLeases
+from .host_leases import HostLeases
 
 _TICK_S = 0.1
 _UNGUARDED = 0
@@ -220,7 +220,7 @@ class Hosting:
         """
         for actor in actors:
             self.fences.started(actor, home, is_shared=False)
-        self.fences.lost(home, self._loop.now + LEASE_S, self._loop.now)
+        self.fences.lost(home, self._membership.dead_leases_end_at, self._loop.now)
 
     def adopt(self, actor: ActorId, worker: ProcessId) -> None:
         """An actor of a dead home lives on in its worker, under a lease of this node."""
@@ -229,8 +229,9 @@ class Hosting:
             self.rehost(worker, self._node)
             return
         self.fences.started(actor, worker, is_shared=False)
-        # What the former home had lent lasts as long, and so might a life that we know nothing of.
-        self._settled_at[worker] = self.leases.extends(host, now)
+        # The former home may have started another incarnation, which stops only with its lease.
+        lent_until = self.leases.extends(host, now)
+        self._settled_at[worker] = max(lent_until, self._membership.dead_leases_end_at)
 
     def is_settled(self, worker: ProcessId) -> bool:
         """Return whether no other life than the one in this worker may run of its actor."""
@@ -238,8 +239,8 @@ class Hosting:
 
     def borrowed_lost(self, worker: ProcessId) -> None:
         """The node of a borrowed worker is out of reach."""
-        self._settled_at.pop(worker, None)  # What its node was promised lasts as long.
-        self.fences.lost(worker, self.leases.stands_still_at(node_of(worker)), self._loop.now)
+        until = max(self._settled_at.pop(worker, 0.0), self.leases.stands_still_at(node_of(worker)))
+        self.fences.lost(worker, until, self._loop.now)
 
     def borrowed_died(self, worker: ProcessId) -> None:
         """Its node says that a borrowed worker is dead."""

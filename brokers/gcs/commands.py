@@ -12,6 +12,7 @@ Spec    docs/explanation/architecture.md, "The GCS and lineage".
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
@@ -19,6 +20,7 @@ from typing import Any, Literal, NamedTuple
 from zray.errors import GcsError, RemoteProtocolError
 from zray.protocol.field_checks import is_count, is_flag
 from zray.protocol.ids import OBJECT_ID_BYTES, PROCESS_ID_BYTES
+from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.packing import packb
 from zray.protocol.roles import LINKED
 
@@ -298,6 +300,16 @@ _NODE: dict[str, Check] = {
     "pid": is_count,
     "role": lambda value: value in LINKED,
 }
+_LEASES: dict[str, Check] = {
+    "settings": _some_of(
+        {
+            "lease_s": lambda value: _number(value) and NODE_LEASE_S <= value < math.inf,
+            "grace_s": lambda value: _number(value) and 0 < value < math.inf,
+        },
+        frozenset(),
+    ),
+    "is_head": is_flag,
+}
 _ACTOR: dict[str, Check] = {"record": _some_of(_ACTOR_FIELDS, frozenset(("actor_id", "class_id")))}
 _CHANGE: dict[str, Check] = {
     "actor_id": _object,
@@ -328,6 +340,7 @@ _ROWS: tuple[tuple[str, Effect, Mapping[str, Check], str], ...] = (
     ("SESSION_OPEN", "write", {"client": _text}, "begins a session: its command 1"),
     ("NOOP", "write", {}, "takes the place of a command that was given up"),
     ("REFUSED", "write", {"why": _text}, "takes the place of one that its sender may not ask for"),
+    ("LEASE_SETTINGS", "write", _LEASES, "whether they changed; only a head changes them"),
     ("JOIN", "write", _NODE, "a node is there; its new incarnation, which binds the session"),
     ("LEAVE", "write", _OWN, "a node ends in order; whether it was alive"),
     ("SUCCESSOR", "write", _HEIR, "who is to have its books when it is dead; whether it lives"),

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Self, cast
 import msgpack
 
 from zray.errors import GcsError
+from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S
 
 
 def code_hash(code: bytes) -> bytes:
@@ -22,7 +23,10 @@ def code_hash(code: bytes) -> bytes:
 
 
 class Record:
-    """A dataclass that is stored as the msgpack array [SCHEMA, *fields in order]."""
+    """A dataclass that is stored as the msgpack array [SCHEMA, *fields in order].
+
+    A new schema only appends fields with defaults, so records of older schemas stay readable.
+    """
 
     SCHEMA: ClassVar[int] = 1
 
@@ -41,10 +45,10 @@ class Record:
         """Return the record of a stored form.
 
         Raises:
-            GcsError: it was written by a release with another schema.
+            GcsError: it was written by a release with a newer schema.
         """
         schema, *values = msgpack.unpackb(packed, strict_map_key=False)
-        if schema != cls.SCHEMA:
+        if not 1 <= schema <= cls.SCHEMA:
             raise GcsError(
                 f"a {cls.__name__} of schema {schema} cannot be read by this release, which knows "
                 f"{cls.SCHEMA}; start the release that wrote the store"
@@ -116,6 +120,7 @@ class JobRecord(Record):
 class NodeRecord(Record):
     """One node. Each of its lives has a higher `incarnation`."""
 
+    SCHEMA: ClassVar[int] = 2
     STATES: ClassVar[tuple[str, ...]] = ("alive", "dead")
 
     node_id: bytes
@@ -134,3 +139,15 @@ class NodeRecord(Record):
     since, b"" for none."""
     inherited: Sequence[bytes] = ()
     """The first bytes of the ids of dead nodes whose actors have lived on with it."""
+    lease_s: float = NODE_LEASE_S
+    """The cluster's setting when the node joined. It is fixed for an incarnation, so the node, the
+    GCS and the node's successor count the same lease even while the setting changes."""
+    grace_s: float = NODE_GRACE_S
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseSettings(Record):
+    """The lease and the grace period that the cluster gives to each node that joins, in seconds."""
+
+    lease_s: float = NODE_LEASE_S
+    grace_s: float = NODE_GRACE_S

@@ -134,10 +134,12 @@ class Peers:
 
     Args:
         link: to them.
+        local_node: id of the node that runs this process, which is the name of its connection.
     """
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: Link, local_node: bytes = b"") -> None:
         self._link = link
+        self._local_node = local_node
         self._relayed: dict[bytes, _Relayed] = {}
         self._on_the_way: dict[bytes, int] = {}
         """Bytes that are on their way by a connection that brings others."""
@@ -171,7 +173,7 @@ class Peers:
         """
         while (received := self._link.receive()) is not None:
             connection, frames = received
-            if connection in self._on_the_way:
+            if connection in self._on_the_way or connection == self._local_node:
                 self._has_heard_relay = True
             if len(frames) == 1:
                 return Said(connection, Role.NODE, b"", frames[0])

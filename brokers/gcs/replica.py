@@ -1,19 +1,19 @@
 """The GCS around its state machine: who is alive, who carries which load, who is told what.
 
 What    Requests gather until begin(), which works out one batch of them; finish() answers them
-        after its commit. Nodes hold leases: one that has not renewed for NODE_LEASE_S, or whose
-        connection broke, is declared
-        dead by a command like any other. In the second case it may live on, and know nothing of
-        it, until its lease is over: the names of its actors are free only then. Leases and loads
-        are in memory only: after a start every living node has its full time again, and reports
-        its load anew.
+        after its commit. Nodes hold leases: one that has not renewed its lease, or whose
+        connection broke, is declared dead by a command like any other. In the second case it may
+        live on, and know nothing of it, until its lease is over: the names of its actors are free
+        only then. The lease of the local node never expires, and no lease expires while that node
+        is stalled, because it relays all heartbeats. Leases and loads are in memory only: after a
+        start every living node has its full time again, and reports its load anew.
 Never   opens a socket, reads a clock, answers before the commit, keeps a message for a slow peer.
 Spec    docs/explanation/architecture.md, "The GCS and lineage".
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from zray.errors import GcsUnavailableError, RemoteProtocolError
@@ -21,23 +21,14 @@ from zray.records import frozen
 
 from ..disk.store import Change, Store
 from .commands import Command, check_command
-from .ends import NODE_PREFIX_BYTES, RESTS, homes_of
+from .ends import NODE_PREFIX_BYTES, RESTS, homes_of, record_of
 from .loads import Loads
 from .machine import OfVoters, Request, Session, StateMachine, no_voters
 from .pruning import Pruning
 from .records import NodeRecord
 from .requests import Requests
 from .watchers import Send, Watchers
-from .wire import (
-    COMMANDS,
-    NODE_LEASE_S,
-    REFUSED,
-    RENEWED,
-    UNAVAILABLE,
-    pack,
-    unpack,
-    unpack_plain,
-)
+from .wire import COMMANDS, REFUSED, RENEWED, UNAVAILABLE, pack, unpack, unpack_plain
 
 TICK_S = 0.25
 """begin() is called so often, at the least."""
@@ -58,7 +49,7 @@ _SWEEP_S = 1.0
 _STALL_S = 4 * TICK_S
 _PRUNE_S = 60.0
 _LOAD_TABLE = "load"
-_SILENT = f"it has not renewed its lease of {NODE_LEASE_S} s"
+_SILENT = "it has not renewed its lease"
 
 
 @frozen
@@ -87,10 +78,17 @@ class Replica:
         boot: its term, 8 bytes, higher with each start: peers see by it that they must resend.
         now: monotonic time in seconds, as in every method.
         of_voters: answers what is asked of the voters.
+        local_node: id of the node that runs this GCS process; b"": there is none.
     """
 
     def __init__(
-        self, store: Store, *, boot: bytes, now: float, of_voters: OfVoters = no_voters
+        self,
+        store: Store,
+        *,
+        boot: bytes,
+        now: float,
+        of_voters: OfVoters = no_voters,
+        local_node: bytes = b"",
     ) -> None:
         self.boot = boot
         self.machine = StateMachine(store, of_voters)
@@ -102,15 +100,18 @@ class Replica:
         self._due_replies: list[tuple[bytes, bytes]] = []
         """Those that came before the batch that is under way."""
         self._under_way: list[Request] = []
-        self._deadlines = dict.fromkeys(self.machine.alive, now + NODE_LEASE_S)
-        homes = {home for node in self.machine.ended_nodes() for home in homes_of(store, node)}
-        self._names_free_at = dict.fromkeys(homes, now + NODE_LEASE_S)
+        self._local_node = local_node
+        self._lease_s = {node: self._stored_lease_s(node) for node in self.machine.alive}
+        self._deadlines = {node: now + lease_s for node, lease_s in self._lease_s.items()}
+        self._names_free_at: dict[bytes, float] = {}
         """Homes of lives that have ended, and when their nodes have noticed it at the latest."""
+        for node in self.machine.ended_nodes():
+            self._keep_names(homes_of(store, node), now + self._stored_lease_s(node))
         self._heard_peers: dict[bytes, float] = {}
         self._heard_sessions = dict.fromkeys(self.machine.sessions, now)
         self._peer_of_session: dict[bytes, bytes] = {}
         self._ran_at = now
-        self._relay_heard_at: float | None = None
+        self._relay_heard_at = now if local_node else None
         self._unheard_s = 0.0
         """The longest silence, since the last run, of who brings the frames of other nodes."""
         self._loads = Loads(boot)
@@ -126,6 +127,16 @@ class Replica:
         self._ended_since_prune = 1
         self.commits = self.commands = self.repeated = self.deaths = 0
         self.malformed = self.dropped = self.unsent = self.failed_commits = 0
+
+    def _stored_lease_s(self, node: bytes) -> float:
+        record = record_of(self._store, "nodes", node, NodeRecord)
+        assert record is not None, "the machine knows only nodes of the table"
+        return record.lease_s
+
+    def _keep_names(self, homes: Iterable[bytes], until: float) -> None:
+        """Keep the names of the actors of these homes taken at least until a time."""
+        for home in homes:
+            self._names_free_at[home] = max(until, self._names_free_at.get(home, until))
 
     # ----------------------------------------------------------------------------------- hearing
 
@@ -201,9 +212,10 @@ class Replica:
             self._soft_replies.append((peer, pack(REFUSED, self.boot, name, "fenced", text)))
             return
         incarnation = 0
-        if session is not None and session.node and silent_s <= HEARD_S:
+        # A node whose JOIN is not committed yet has no lease to renew.
+        if session is not None and session.node in self._lease_s and silent_s <= HEARD_S:
             incarnation = session.incarnation
-            self._deadlines[session.node] = now + NODE_LEASE_S
+            self._deadlines[session.node] = now + self._lease_s[session.node]
             if load is not None:
                 self._set_load(session, load)
         told = self._watchers.told(peer)
@@ -391,17 +403,18 @@ class Replica:
                 # A node may be back in the same batch, and know nothing of what it had inherited.
                 node = NodeRecord.unpack(change.value)
                 if node.state == "dead":
-                    over = self._deadlines.get(change.key, now + NODE_LEASE_S)
-                    homes = (change.key[:NODE_PREFIX_BYTES], *node.inherited)
-                    self._names_free_at.update(dict.fromkeys(homes, over))
+                    over = self._deadlines.get(change.key, now + node.lease_s)
+                    self._keep_names((change.key[:NODE_PREFIX_BYTES], *node.inherited), over)
+                elif change.key in alive:
+                    self._lease_s[change.key] = node.lease_s
         for gone in [node for node in self._deadlines if node not in alive]:
-            del self._deadlines[gone]
+            del self._deadlines[gone], self._lease_s[gone]
             self.deaths += 1
             self._ended_since_prune += 1
             self._loads.remove(gone)
         for change in changes:
             if change.table == "nodes" and change.key in alive:
-                self._deadlines[change.key] = now + NODE_LEASE_S
+                self._deadlines[change.key] = now + self._lease_s[change.key]
 
     # ------------------------------------------------------------------------------ as time goes
 
@@ -427,11 +440,9 @@ class Replica:
     def _end_leases(self, now: float) -> None:
         if self._internal:  # A disk that was full may have kept a node alive that is heard again.
             self._internal = [one for one in self._internal if not self._lives_on(one, now)]
-        for node, deadline in list(self._deadlines.items()):
-            incarnation = self.machine.alive.get(node)
-            if incarnation is None:
-                del self._deadlines[node]  # It joined in a batch whose commit failed.
-            elif deadline <= now:
+        for node, deadline in self._deadlines.items():
+            incarnation = self.machine.alive.get(node)  # None after a failed reload of the tables.
+            if incarnation is not None and deadline <= now and node != self._local_node:
                 self._declare_dead(node, incarnation, _SILENT)
         if self._rests:
             return  # Whose actors are not dead yet keep their names.
@@ -485,7 +496,8 @@ class Replica:
         tick = self._ran_at + TICK_S
         due_at = self._loads.due_at(self._ran_at)
         ends = (*self._deadlines.values(), *self._names_free_at.values())
-        return min(tick, due_at, self._next_sweep, *ends)
+        # An end that has passed is suspended by a stall: waking for it would be a busy loop.
+        return min(tick, due_at, self._next_sweep, *(end for end in ends if end > self._ran_at))
 
     @property
     def has_requests(self) -> bool:
@@ -516,6 +528,7 @@ class Replica:
         self.machine.check()
         self._watchers.check()
         assert self._deadlines.keys() == self.machine.alive.keys(), "a node without a lease"
+        assert self._lease_s.keys() == self._deadlines.keys()
         self._loads.check()
         assert self._loads.nodes <= self.machine.alive.keys(), "the load of a dead node"
 

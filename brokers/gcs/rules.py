@@ -32,7 +32,7 @@ from .ends import (
     session_end,
 )
 from .group import KEY, TABLE, Group, Member, foreign, goes_on
-from .records import ActorRecord, JobRecord, NodeRecord
+from .records import ActorRecord, JobRecord, LeaseSettings, NodeRecord
 
 ANSWER_BYTES_MAX = 1 << 20
 """Largest answer of a write, which is remembered, and of one page of a read."""
@@ -43,6 +43,8 @@ CHUNK_BYTES_MAX = 1 << 20
 FUNCTION_CHUNKS_MAX = 100
 _READ_STEP = 64
 _DROP_STEP = 8
+_LEASE_SETTINGS = ("settings", b"leases")
+"""The table and the key of the cluster's LeaseSettings."""
 OF_GROUP = frozenset(("VOTER_ADD", "VOTER_REMOVE", "VOTERS_SET"))
 """Commands that change who votes."""
 
@@ -94,6 +96,26 @@ def _voters_set(state: State, fields: Any, _now: float) -> Applied:
     return True, [Put(TABLE, KEY, after)]
 
 
+def _leases_of(state: State) -> LeaseSettings:
+    return record_of(state, *_LEASE_SETTINGS, LeaseSettings) or LeaseSettings()
+
+
+def _lease_settings(state: State, fields: Any, _now: float) -> Applied:
+    """Store the settings that a head was started with; check those of any other node."""
+    given, is_head = fields
+    current = _leases_of(state)
+    wanted = replace(current, **given)
+    if wanted == current:
+        return False, []
+    if not is_head:
+        raise GcsError(
+            f"the cluster has lease_s={current.lease_s:g} and grace_s={current.grace_s:g}, and this"
+            f" node asks for lease_s={wanted.lease_s:g} and grace_s={wanted.grace_s:g}: leave both"
+            " out to use the cluster's values, or restart the head with the new values first"
+        )
+    return True, [Put(*_LEASE_SETTINGS, wanted.pack())]
+
+
 def _join(state: State, fields: Any, now: float) -> Applied:
     node_id, addresses, resources, labels, host, pid, role = fields
     former = record_of(state, "nodes", node_id, NodeRecord)
@@ -105,6 +127,8 @@ def _join(state: State, fields: Any, now: float) -> Applied:
         raise GcsError(foreign(clusters, [own]))
     before = state.get(INCARNATIONS, node_id)
     incarnation = 1 if before is None else int.from_bytes(before.value, "big") + 1
+    # A node that joins again without having died may still hold the lease it had.
+    leases = _leases_of(state) if former is None or former.state == "dead" else former
     record = NodeRecord(
         node_id=node_id,
         addresses=addresses,
@@ -116,6 +140,8 @@ def _join(state: State, fields: Any, now: float) -> Applied:
         incarnation=incarnation,
         role=role,
         inherited=() if former is None or former.state == "dead" else former.inherited,
+        lease_s=leases.lease_s,
+        grace_s=leases.grace_s,
     )
     return incarnation, [
         Put(INCARNATIONS, node_id, incarnation.to_bytes(8, "big")),
@@ -489,6 +515,7 @@ RULES: dict[str, Rule] = {
     "SESSION_OPEN": _nothing,
     "NOOP": _nothing,
     "REFUSED": _refused,
+    "LEASE_SETTINGS": _lease_settings,
     "JOIN": _join,
     "LEAVE": _leave,
     "SUCCESSOR": _successor,

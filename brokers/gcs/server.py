@@ -75,6 +75,7 @@ class GcsServer:
         link: where it is reached; closed with the server.
         voter_id: of the directory that has the tables.
         address: where other nodes reach the node beside it.
+        local_node: id of that node; b"": there is none.
         begins: whether empty tables are to begin a cluster.
         sync_s: make a checkpoint of the store so often.
         life: a socket whose other end belongs to who has started this process, None where it is
@@ -91,12 +92,13 @@ class GcsServer:
         *,
         voter_id: bytes,
         address: str = "",
+        local_node: bytes = b"",
         begins: bool = True,
         sync_s: float = _SYNC_S,
         life: socket.socket | None = None,
     ) -> None:
         self.link = link
-        self._peers = Peers(link)
+        self._peers = Peers(link, local_node)
         self._life = life
         self.stopping: str | None = None
         self.wake = Wake()
@@ -114,6 +116,7 @@ class GcsServer:
             now=time.monotonic(),
             wall=time.time(),
             chance=random.random,
+            local_node=local_node,
         )
         self._permissions = Permissions(self._speaker)
         self._poller = new_poller()
@@ -303,6 +306,7 @@ def serve(
     *,
     life_fd: int | None = None,
     address: str = "",
+    local_node: bytes = b"",
     begins: bool = True,
 ) -> int:
     """Run the GCS until it is stopped; report on ready_fd first. Returns the exit status.
@@ -314,6 +318,7 @@ def serve(
         life_fd: a socket whose other end belongs to who has started this process: nothing is
             touched before a byte has come by it, BEGINS or JOINS.
         address: where other nodes reach the node beside this process.
+        local_node: id of that node; b"": there is none.
         begins: an empty directory begins a cluster; else it waits for a leader to take it in.
     """
     store: LoggedStore | None = None
@@ -329,7 +334,13 @@ def serve(
         voter_id = voter_of(Path(directory))
         link = GcsEndpoint(bind, goes_first=is_renewal)
         server = GcsServer(
-            store, link, voter_id=voter_id, address=address, begins=begins, life=life
+            store,
+            link,
+            voter_id=voter_id,
+            address=address,
+            local_node=local_node,
+            begins=begins,
+            life=life,
         )
     except (errors.ZrayError, OSError) as error:
         if store is not None:

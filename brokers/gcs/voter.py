@@ -73,6 +73,7 @@ class Voter:
         now: monotonic time in seconds, as in every method.
         wall: wall-clock time in seconds.
         chance: returns a number from 0 to 1, another one each time.
+        local_node: id of the node that runs this process; b"": there is none.
 
     Raises:
         GcsError: these tables were damaged, and the others that are there have no vote.
@@ -89,9 +90,11 @@ class Voter:
         now: float,
         wall: float,
         chance: Callable[[], float],
+        local_node: bytes = b"",
     ) -> None:
         self.voter_id = voter_id
         self.address = address
+        self._local_node = local_node
         self._store = store
         self._send = send
         self._told_of: object = None
@@ -309,7 +312,13 @@ class Voter:
         if leads and self.replica is None:
             self._term = consensus.term
             boot = consensus.term.to_bytes(8, "big")
-            self.replica = Replica(self._store, boot=boot, now=now, of_voters=self._of_voters)
+            self.replica = Replica(
+                self._store,
+                boot=boot,
+                now=now,
+                of_voters=self._of_voters,
+                local_node=self._local_node,
+            )
             if group_of(self._store) != consensus.group:
                 self._set_group(self.replica, consensus.group)
         self._store.keeps_log = len(consensus.group.members) > 1

@@ -30,9 +30,6 @@ from zray.protocol.packing import packb, unpackb
 VERSION = 1
 SESSION_BYTES = 16
 
-NODE_LEASE_S = 2.0
-"""A node that has not renewed for so long is dead."""
-
 COMMANDS = 1
 SOFT = 2
 ANSWERS = 16

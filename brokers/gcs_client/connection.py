@@ -269,7 +269,18 @@ class GcsConnection:
         alive = record.state == "alive"
         successor = b"" if alive else record.successor
         role = Role(record.role)
-        return NodeRow(record.node_id, record.incarnation, address, alive, role, successor)
+        if alive and record.node_id == self._node:
+            self.session.lease_s = record.lease_s
+        return NodeRow(
+            record.node_id,
+            record.incarnation,
+            address,
+            alive,
+            role,
+            successor,
+            record.lease_s,
+            record.grace_s,
+        )
 
     # -- the node's loop -------------------------------------------------------------------------
 
@@ -289,7 +300,8 @@ class GcsConnection:
             self._reach_head(now)
             self.succession.look()
             self.session.tick(now)
-            self._membership.tick(now, self.session.lease_expires_at)
+            is_sole_voter = self.whereabouts.voters == [self.whereabouts.own]
+            self._membership.tick(now, self.session.lease_expires_at, is_sole_voter=is_sole_voter)
             self.tables.tick(now)
         self._perform()
 

@@ -23,11 +23,16 @@ from typing import Any
 from zray.errors import NodeStartError
 from zray.net.mailbox import ipc_endpoint
 from zray.net.poller import is_readable
+from zray.protocol.ids import NodeId
+from zray.protocol.limits import NODE_START_TIMEOUT_S
 
 from ..gcs.relayed import BEGINS, JOINS
 from .silence import STOPPED, STOPPED_S, Silence
 
-_START_TIMEOUT_S = 15.0
+_FIRST_START_S = NODE_START_TIMEOUT_S - 5.0
+"""The node reports a GCS that does not start just before its launcher gives up on the node."""
+_RESTART_S = 15.0
+"""A process that takes longer to start is replaced, and its replacement gets twice as long."""
 _STOP_TIMEOUT_S = 3.0
 _RETRY_S = 0.1
 _RETRY_S_MAX = 5.0
@@ -105,7 +110,8 @@ class GcsProcess:
 
     Args:
         directory: its own; made if need be, and what is in it is served again.
-        address: where other nodes reach the one beside it.
+        node: id of the node that runs it.
+        address: where other nodes reach that node.
         begins: an empty directory is that of a new cluster; else it waits to be taken into one.
         awaits: return when it serves; else tick() starts it, since a node that runs never waits.
         watch: calls back whenever a descriptor is readable.
@@ -120,6 +126,7 @@ class GcsProcess:
         self,
         directory: str,
         *,
+        node: NodeId,
         address: str,
         begins: bool,
         awaits: bool,
@@ -133,7 +140,7 @@ class GcsProcess:
         """Id of the cluster whose tables it had when it was started; "": of none."""
         self.has_others = False
         """Whether others vote, too: then a directory that was emptied begins no new cluster."""
-        self._more = ["--address", address, *(["--begin"] if begins else [])]
+        self._more = ["--node", node.hex(), "--address", address, *(["--begin"] if begins else [])]
         self.endpoint = ipc_endpoint(directory, "gcs.sock")
         """Where this machine reaches it."""
         self.starts = 0
@@ -144,6 +151,7 @@ class GcsProcess:
         self._spare_at: float | None = None
         self._serves = False
         self._started_at = self._looked_at = 0.0
+        self._restart_s = _RESTART_S
         self._retry_s = _RETRY_S
         self._retry_at: float | None = None
         self._dying: list[_Life] = []
@@ -162,7 +170,7 @@ class GcsProcess:
         """Start it and wait for its report."""
         life = self._spawn(0.0)
         while not life.report.endswith(b"\n"):
-            readable = is_readable(life.ready, _START_TIMEOUT_S)
+            readable = is_readable(life.ready, _FIRST_START_S)
             part = os.read(life.ready, 65536) if readable else b""
             if not part:
                 life.report = json.dumps({"error": "no sign of life: see node.log"}).encode()
@@ -293,7 +301,9 @@ class GcsProcess:
         if not self._serves:
             silent_s = now - self._started_at
             is_stopped = silent_s >= STOPPED_S and life.state in STOPPED
-            if silent_s < _START_TIMEOUT_S and not is_stopped:
+            if silent_s >= self._restart_s:
+                self._restart_s *= 2
+            elif not is_stopped:
                 return
         elif silent_s < STOPPED_S or not self._silence.is_over_long(silent_s, life.state):
             return

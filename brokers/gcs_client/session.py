@@ -21,6 +21,7 @@ from zray.errors import (
     LocalProtocolError,
     RemoteProtocolError,
 )
+from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.packing import packb
 from zray.records import define
 
@@ -34,7 +35,6 @@ from ..gcs.wire import (
     EVENTS,
     EXPECTED,
     LOADS,
-    NODE_LEASE_S,
     REFUSED,
     RENEWED,
     SOFT,
@@ -127,6 +127,8 @@ class GcsSession:
         """Start a session; its first command makes it known."""
         self.session = self._new_id()
         self.incarnation = 0
+        self.lease_s = NODE_LEASE_S
+        """The length of the lease. The minimum is safe until the owner has read the node's row."""
         self.lease_expires_at = 0.0
         self._asked.clear()
         self._queue_bytes = 0
@@ -213,7 +215,7 @@ class GcsSession:
         def joined(result: Any, error: GcsError | None) -> None:
             if error is None:
                 self.incarnation = result
-                self.lease_expires_at = max(self.lease_expires_at, asked_at + NODE_LEASE_S)
+                self.lease_expires_at = max(self.lease_expires_at, asked_at + self.lease_s)
                 self._next_beat = self._now
             done(result, error)
 
@@ -433,7 +435,7 @@ class GcsSession:
 
     def _take_renewal(self, stamp: float, incarnation: int, watches: list[list[Any]]) -> None:
         if incarnation and incarnation == self.incarnation:
-            self.lease_expires_at = max(self.lease_expires_at, stamp + NODE_LEASE_S)
+            self.lease_expires_at = max(self.lease_expires_at, stamp + self.lease_s)
         elif self.incarnation:
             self._next_beat = self._now  # Now that it knows that we hear it, it will renew.
         if stamp > self._watched_at:

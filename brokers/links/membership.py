@@ -5,8 +5,9 @@ What    The table names living nodes, each with an incarnation: those without a 
         The books of a dead node pass on to the successor that the table names: home_of() says who
         has those of an id today.
         A node whose own lease is over lets its actors stand still (host_leases.py): others may
-        be about to put successors in their places. When it has been over for long, or the GCS
-        says that this life is dead, it is at an end. Without a GCS, links alone say who is there.
+        be about to put successors in their places. The node ends this incarnation when the GCS
+        declares it dead, or when the grace period is used up. Without a GCS, links alone say who
+        is there.
 Never   opens a socket, reads a clock or the tables.
 Spec    docs/explanation/cluster.md, "Who is there".
 """
@@ -16,17 +17,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from zray.protocol.ids import NodeId, node_of
+from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S
 from zray.protocol.roles import Role
 from zray.records import frozen
 
 LEASE_MARGIN_S = 0.1
 """A lease ends so much earlier for who has it than for who gave it: the clocks of two machines
-may differ by 1 % of it, and to stop a process takes a moment."""
+may differ by 1 % of it, and to stop a process takes a moment. The margin of a longer lease grows
+in proportion."""
 
-FENCE_S = 10.0
-"""A lease may be over for so long before its node gives up what stands still: the GCS process, or
-the head, may be starting again meanwhile, and a node that the GCS has declared dead hears so with
-its next beat."""
+_STALL_S = 1.0
+"""A longer gap between two ticks means that this process was stalled."""
 
 REDIAL_S = 1.0
 """Between two attempts to reach a living node."""
@@ -83,6 +84,8 @@ class NodeRow:
         alive: False: this incarnation, and all before it, are dead for ever.
         role: a client or gateway is not dialled: it comes by itself, to nodes alone.
         successor: of a dead node, who has its books since; b"": nobody.
+        lease_s: length of the lease of this incarnation.
+        grace_s: how long the node tries to renew an expired lease.
     """
 
     node: NodeId
@@ -91,6 +94,8 @@ class NodeRow:
     alive: bool
     role: Role = Role.NODE
     successor: NodeId = b""
+    lease_s: float = NODE_LEASE_S
+    grace_s: float = NODE_GRACE_S
 
 
 class Membership:
@@ -98,13 +103,16 @@ class Membership:
 
     Args:
         own: this node's id.
-        fence_s: seconds; see FENCE_S.
     """
 
-    def __init__(self, own: NodeId, *, fence_s: float = FENCE_S) -> None:
+    def __init__(self, own: NodeId) -> None:
         self.own = own
-        self.fence_s = fence_s
-        """Set from the settings of the cluster."""
+        self.lease_s = NODE_LEASE_S
+        self.grace_s = NODE_GRACE_S
+        """Both come from this node's row of the table."""
+        self.dead_leases_end_at = float("-inf")
+        """When the lease of every node that is known to be dead has certainly expired. A node may
+        be declared dead before that, and run its actors until then."""
         self.living: dict[NodeId, NodeRow] = {}
         """As the table has them, this node among them."""
         self.ended: dict[NodeId, int] = {}
@@ -121,6 +129,8 @@ class Membership:
         """Until when nobody puts another one into this node's place. Before the first JOIN nobody
         knows of it."""
         self._has_lease = False
+        self._ticked_at = float("-inf")
+        self._grace_used_s = 0.0
         self._dial_at: dict[NodeId, float] = {}
         self.is_over = False
         """Whether this node has to end."""
@@ -141,11 +151,14 @@ class Membership:
             return
         if row.alive:
             self.living[row.node] = row
+            if row.node == self.own:
+                self.lease_s, self.grace_s = row.lease_s, row.grace_s
             self.successors.pop(row.node, None)
             self._dial_at.setdefault(row.node, now)
             self._dial(row.node, now)
             return
         self.ended[row.node] = row.incarnation
+        self.dead_leases_end_at = max(self.dead_leases_end_at, now + row.lease_s)
         before = self.living.pop(row.node, None)
         self._dial_at.pop(row.node, None)
         if row.node == self.own:
@@ -250,18 +263,31 @@ class Membership:
         """The GCS does nothing for this node any more."""
         self._end(reason)
 
-    def tick(self, now: float, lease_expires_at: float) -> None:
-        """A few times a second, with the end of the lease as the last answered beat left it."""
+    def tick(self, now: float, lease_expires_at: float, *, is_sole_voter: bool = False) -> None:
+        """Dial missing nodes and follow this node's lease; called a few times a second.
+
+        Args:
+            now: monotonic time in seconds.
+            lease_expires_at: as the last answered heartbeat left it.
+            is_sole_voter: only this node's own GCS could declare it dead, so it never gives up.
+        """
+        gap_s, self._ticked_at = now - self._ticked_at, now
         for node in list(self.living):
             self._dial(node, now)
         if not self.incarnation:
             return
         before = self.lease_until if self._has_lease else float("-inf")
-        self.lease_until = max(before, lease_expires_at - LEASE_MARGIN_S)
+        margin_s = LEASE_MARGIN_S * self.lease_s / NODE_LEASE_S
+        self.lease_until = max(before, lease_expires_at - margin_s)
         self._has_lease = True
-        over_s = now - self.lease_until
-        if over_s > self.fence_s:
-            self._end(f"its lease at the GCS has been over for {over_s:.1f} s")
+        if now < self.lease_until or is_sole_voter:
+            self._grace_used_s = 0.0
+        elif gap_s <= _STALL_S:
+            # A stalled node has not tried to renew. Its zygote has paused the actors meanwhile,
+            # and the GCS answers the next heartbeat if it has declared the node dead.
+            self._grace_used_s += min(gap_s, now - self.lease_until)
+        if self._grace_used_s > self.grace_s:
+            self._end(f"its lease at the GCS has been over for {now - self.lease_until:.1f} s")
 
     def _end(self, reason: str) -> None:
         if not self.is_over:

@@ -174,7 +174,7 @@ def _others(node: Parts, others: Others) -> Iterator[str]:
 
 
 def _gcs(node: Parts, others: Others, gcs: GcsConnection) -> Iterator[str]:
-    now = node.loop.now
+    now, membership = node.loop.now, others.membership
     silent_s = now - gcs.session.heard_at
     if not gcs.is_joined:
         yield "the GCS has not taken this node in yet"
@@ -186,8 +186,15 @@ def _gcs(node: Parts, others: Others, gcs: GcsConnection) -> Iterator[str]:
     left_s = gcs.session.lease_expires_at - now
     if gcs.is_joined and left_s <= 0:
         yield (
-            f"this node's lease is over since {-left_s:.1f} s: it ends itself"
-            f" {others.membership.fence_s:g} s after its end"
+            f"this node's lease is over since {-left_s:.1f} s: its actors are paused until the GCS"
+            f" renews it (grace_s={membership.grace_s:g})"
+        )
+    nodes = [row for row in membership.living.values() if row.role is Role.NODE]
+    if len({(row.lease_s, row.grace_s) for row in nodes}) > 1:
+        each = (f"{row.node.hex()} {row.lease_s:g}/{row.grace_s:g}" for row in nodes)
+        yield (
+            f"lease_s/grace_s differ between nodes ({', '.join(each)}): restart the nodes that"
+            " joined before the head was given new values"
         )
     yield from _voters(others, gcs)
     relay = others.gcs_relay()

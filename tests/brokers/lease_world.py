@@ -17,8 +17,8 @@ from itertools import count
 
 from zray.brokers.dispatching.fences import ActorFences, FreeName, Stopped
 from zray.brokers.dispatching.host_leases import HostLeases
-from zray.brokers.gcs.wire import NODE_LEASE_S
 from zray.brokers.links.membership import Membership
+from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.link_messages import HOST_RENEW
 
 HOME, HOST = b"home" + bytes(4), b"host" + bytes(4)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from zray.brokers.gcs.wire import NODE_LEASE_S
 from zray.brokers.gcs_client.silence import SILENT_S, SILENT_S_MAX, STOPPED_S, WORKING_S, Silence
+from zray.protocol.limits import NODE_LEASE_S
 
 STEP_S = 0.1
 BEAT_S = 0.25

@@ -151,24 +151,73 @@ def test_tables_that_were_lost_take_nobody_down() -> None:
     assert A in membership.linked
 
 
-def test_a_node_ends_when_its_lease_has_been_over_for_long_and_not_before() -> None:
-    membership = Membership(OWN, fence_s=5.0)
-    membership.tick(100.0, 0.0)
-    assert taken(membership) == []
+def joined_with(lease_s: float, grace_s: float) -> Membership:
+    membership = Membership(OWN)
+    membership.table_read([NodeRow(OWN, 1, "", True, lease_s=lease_s, grace_s=grace_s)], 0.0)
     membership.joined(1)
-    assert membership.lease_until == float("inf"), "nobody knows of it before"
-    membership.tick(100.0, 102.0)
-    assert membership.lease_until == 102.0 - LEASE_MARGIN_S
-    membership.tick(106.9, 102.0)
+    return membership
+
+
+def run(membership: Membership, start: float, end: float, expires_at: float, **how: bool) -> None:
+    for step in range(round((end - start) * 10) + 1):
+        membership.tick(start + step / 10, expires_at, **how)
+
+
+def test_a_node_that_has_not_joined_has_no_lease_to_lose() -> None:
+    membership = Membership(OWN)
+    run(membership, 100.0, 200.0, 0.0)
     assert taken(membership) == []
-    membership.tick(107.1, 102.0)
-    membership.tick(108.0, 102.0)
+    assert membership.lease_until == float("inf")
+
+
+def test_a_node_ends_when_its_lease_has_been_over_for_long_and_not_before() -> None:
+    membership = joined_with(2.0, 5.0)
+    run(membership, 100.0, 106.8, 102.0)
+    assert membership.lease_until == 102.0 - LEASE_MARGIN_S
+    assert taken(membership) == []
+    run(membership, 106.9, 108.0, 102.0)
     assert [type(each) for each in taken(membership)] == [End]
 
 
+def test_a_stall_of_the_node_does_not_use_up_its_grace_period() -> None:
+    membership = joined_with(2.0, 5.0)
+    membership.tick(100.0, 102.0)
+    run(membership, 160.0, 164.0, 102.0)
+    assert taken(membership) == []
+    assert membership.lease_until < 160.0, "its actors stay paused"
+    run(membership, 164.1, 166.0, 102.0)
+    assert [type(each) for each in taken(membership)] == [End]
+
+
+def test_a_renewal_restores_the_whole_grace_period() -> None:
+    membership = joined_with(2.0, 5.0)
+    run(membership, 100.0, 106.0, 102.0)
+    run(membership, 106.1, 112.0, 108.0)
+    assert taken(membership) == []
+
+
+def test_the_sole_voter_waits_for_its_own_gcs_however_slowly_that_starts() -> None:
+    membership = joined_with(2.0, 5.0)
+    run(membership, 100.0, 200.0, 80.0, is_sole_voter=True)
+    assert taken(membership) == []
+    assert membership.lease_until < 100.0, "its actors stay paused"
+
+
+def test_the_margin_of_a_long_lease_covers_clock_drift() -> None:
+    membership = joined_with(600.0, 5.0)
+    membership.tick(0.0, 600.0)
+    assert membership.lease_until < 600.0 * 0.99 - LEASE_MARGIN_S
+
+
+def test_a_successor_waits_for_the_longest_lease_of_any_dead_node() -> None:
+    membership = joined_with(2.0, 5.0)
+    membership.table_changed(NodeRow(A, 1, "a", False, successor=B, lease_s=30.0), 100.0)
+    membership.table_changed(NodeRow(B, 1, "b", False, successor=OWN, lease_s=2.0), 101.0)
+    assert membership.dead_leases_end_at == 130.0
+
+
 def test_a_session_that_begins_anew_does_not_make_the_lease_older() -> None:
-    membership = Membership(OWN, fence_s=5.0)
-    membership.joined(1)
+    membership = joined_with(2.0, 5.0)
     membership.tick(100.0, 102.0)
     membership.tick(103.0, 0.0)
     assert taken(membership) == []

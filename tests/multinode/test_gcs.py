@@ -275,7 +275,8 @@ def test_a_node_whose_head_stays_away_gives_up_and_joins_the_next_one(
     parent = {"num_cpus": 1, "parent": os.getpid()}
 
     def start_head() -> subprocess.Popen[bytes]:
-        made = nodes.launch_node(str(folders[0]), {**parent, "cluster": {"head": True}})
+        cluster = {"head": True, "leases": {"grace_s": 0.5}}
+        made = nodes.launch_node(str(folders[0]), {**parent, "cluster": cluster})
         place.children.append(made)  # type: ignore[arg-type]
         return made
 
@@ -286,7 +287,7 @@ def test_a_node_whose_head_stays_away_gives_up_and_joins_the_next_one(
 
     head = start_head()
     report = json.loads((folders[0] / "node.json").read_text())
-    joining = {"join": [report["address"]], "fence_s": 0.5}
+    joining = {"join": [report["address"]]}
     other = nodes.launch_node(str(folders[1]), {**parent, "cluster": joining})
     place.children.append(other)  # type: ignore[arg-type]
     before = node_id()

@@ -23,7 +23,7 @@ VOTERS = (
     Fault(
         "a new leader takes leases for ended",
         "brokers/gcs/replica.py",
-        "dict.fromkeys(self.machine.alive, now + NODE_LEASE_S)",
+        "{node: now + lease_s for node, lease_s in self._lease_s.items()}",
         "dict.fromkeys(self.machine.alive, now)",
         _TERMS + "test_a_new_leader_gives_every_node_its_whole_lease",
     ),

@@ -46,8 +46,8 @@ def node_settings(found: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of a node among others, with keys that are there and a host to bind.
 
     Args:
-        found: host, port, bulk_port, advertise, bulk_advertise, keys, voter and join, those that
-            are set.
+        found: host, port, bulk_port, advertise, bulk_advertise, keys, voter, join, lease_s and
+            grace_s, those that are set.
 
     Raises:
         SecurityError: keys are missing or unsafe, or a port would stand open to strangers.
@@ -71,6 +71,8 @@ def node_settings(found: Mapping[str, Any]) -> dict[str, Any]:
     for name in ("bulk_port", "advertise", "bulk_advertise", "voter"):
         if name in found:
             settings[name] = found[name]
+    if leases := {name: found[name] for name in ("lease_s", "grace_s") if name in found}:
+        settings["leases"] = leases
     return settings
 
 

@@ -25,6 +25,13 @@ AddressKeys = Annotated[
     str | None, typer.Option(metavar="DIR", help="That cluster's keys, or none.")
 ]
 
+LineageBytes = Annotated[
+    str | None, typer.Option(metavar="BYTES", help="Lineage to keep for each job. Default: 1GiB.")
+]
+LineageCopies = Annotated[
+    int | None, typer.Option(metavar="N", help="Other nodes that keep a copy. Default: 1.")
+]
+
 Head = Annotated[
     bool | None, typer.Option("--head", help="Be the first node of a cluster.", show_default=False)
 ]
@@ -37,6 +44,20 @@ Voter = Annotated[
         "--voter",
         help="Keep the cluster's tables too. With two such nodes it outlives its first one.",
         show_default=False,
+    ),
+]
+LeaseS = Annotated[
+    float | None,
+    typer.Option(
+        metavar="SECONDS",
+        help="With --head: a node that is silent for this long is dead. Default: 2.",
+    ),
+]
+GraceS = Annotated[
+    float | None,
+    typer.Option(
+        metavar="SECONDS",
+        help="With --head: how long a node that can't reach the GCS keeps its actors. Default: 10.",
     ),
 ]
 Restore = Annotated[

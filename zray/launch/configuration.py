@@ -30,6 +30,7 @@ from zray.options.checks import (
     integer_from,
     text,
 )
+from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.units import RESOURCE_UNITS, RESOURCE_UNITS_MAX
 
 _BYTES_MAX = RESOURCE_UNITS_MAX // RESOURCE_UNITS
@@ -104,6 +105,24 @@ def _amount(name: str, value: Any) -> float:
         except ValueError:
             raise WrongValueError(f"it must be a number, not {value!r}") from None
     return amount(name, value)
+
+
+def _seconds(least_s: float, most_s: float) -> Callable[[str, Any], float]:
+    """Return the check of a duration within these bounds."""
+
+    def check(_name: str, value: Any) -> float:
+        text = f"it must be a number of seconds from {least_s:g} to {most_s:g}"
+        if isinstance(value, bool) or not isinstance(value, (int, float, str)):
+            raise WrongTypeError(text)
+        try:
+            seconds = float(value)
+        except ValueError:
+            raise WrongValueError(text) from None
+        if not least_s <= seconds <= most_s:
+            raise WrongValueError(text)
+        return seconds
+
+    return check
 
 
 def _boolean(name: str, value: Any) -> bool:
@@ -220,6 +239,12 @@ SETTINGS: dict[str, Setting] = {
     ),
     "bulk_advertise": Setting(_advertised, "cluster", "the same for bulk_port"),
     "keys": Setting(text, "cluster", "folder of the cluster's keys, or none"),
+    "lease_s": Setting(
+        _seconds(NODE_LEASE_S, 600), "cluster", "seconds of silence after which a node is dead"
+    ),
+    "grace_s": Setting(
+        _seconds(1, 86_400), "cluster", "seconds that a node with an expired lease keeps its actors"
+    ),
 }
 OF_DRIVER_ELSEWHERE = ("driver_host", "driver_port", "driver_bulk_port", "driver_advertise")
 NODE_SETTINGS = tuple(name for name, row in SETTINGS.items() if row.of == "node")

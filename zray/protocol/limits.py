@@ -135,6 +135,14 @@ slow disk, or a network."""
 NODE_JOIN_TIMEOUT_S = 10.0
 """A node that is to join others gives up when none of them has answered by then."""
 
+NODE_LEASE_S = 2.0
+"""The default and the minimum of the setting `lease_s`: the GCS declares a node dead that has not
+renewed its lease for this long. An election or a GCS restart must fit into it."""
+
+NODE_GRACE_S = 10.0
+"""The default of the setting `grace_s`: a node whose lease has expired keeps its paused actors for
+this long while it tries to reach the GCS."""
+
 SHUTDOWN_GRACE_S = 2.0
 """Workers get this long to end by themselves before SIGKILL."""
 

@@ -69,6 +69,7 @@ class World:
         self.takes = lambda peer: True
         self.has_room = lambda peer: True
         self.lives = 0
+        self.local_node = b""
         self.store = None
         self.open()
 
@@ -77,7 +78,9 @@ class World:
             self.store.close(sync=False)
         self.lives += 1
         self.store = open_logged(self.folder, **self.options)
-        self.replica = Replica(self.store, boot=b"boot%04d" % self.lives, now=self.now)
+        self.replica = Replica(
+            self.store, boot=b"boot%04d" % self.lives, now=self.now, local_node=self.local_node
+        )
 
     def client(self, name=b"one"):
         self.clients[name] = Client(self, name)

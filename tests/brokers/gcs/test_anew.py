@@ -14,9 +14,9 @@ from zray.brokers.disk.voter_file import voter_of
 from zray.brokers.gcs import anew, backup, tables_copy
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
 from zray.brokers.gcs.rules import group_of
-from zray.brokers.gcs.wire import NODE_LEASE_S
 from zray.errors import GcsCompactedError, GcsError, GcsUnavailableError
 from zray.host.backup_file import BackupFile, read_parts
+from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.packing import packb, unpackb
 
 NODE = b"node" + bytes(4)

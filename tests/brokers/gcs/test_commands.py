@@ -24,6 +24,7 @@ GOOD = {
     "SESSION_OPEN": ["me"],
     "NOOP": [],
     "REFUSED": ["it is not for a gateway"],
+    "LEASE_SETTINGS": [{"lease_s": 5.0}, True],
     "JOIN": [NODE, {"control": "tcp://a:1"}, {"CPU": 2.0}, {"zone": "a"}, "host", 7, "node"],
     "LEAVE": [NODE, 1],
     "SUCCESSOR": [NODE, 1, HEIR],

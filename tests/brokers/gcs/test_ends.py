@@ -6,7 +6,7 @@ import pytest
 
 from zray.brokers.gcs import ends
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
-from zray.brokers.gcs.wire import NODE_LEASE_S
+from zray.protocol.limits import NODE_LEASE_S
 
 NODE = b"node" + bytes(4)
 HEIR = b"heir" + bytes(4)

@@ -13,8 +13,9 @@ from zray.brokers.gcs.machine import READ_BYTES_MAX, Request
 from zray.brokers.gcs.relief import Relief
 from zray.brokers.gcs.requests import BATCH_BYTES_MAX, Requests
 from zray.brokers.gcs.tables_copy import PAGE_BYTES
-from zray.brokers.gcs.wire import NODE_LEASE_S, RENEWED, unpack
+from zray.brokers.gcs.wire import RENEWED, unpack
 from zray.net.gcs_link import FRAME_BYTES_MAX, GcsEndpoint, GcsPeer
+from zray.protocol.limits import NODE_LEASE_S
 
 NODE = b"node" + bytes(4)
 MIB = 1 << 20

@@ -11,13 +11,13 @@ from zray.brokers.gcs.wire import (
     COMMANDS,
     EVENTS,
     LOADS,
-    NODE_LEASE_S,
     RENEWED,
     pack,
     unpack,
 )
 from zray.brokers.gcs_client.session import BEAT_S
 from zray.errors import GcsFencedError, GcsUnavailableError, RemoteProtocolError
+from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.packing import packb
 
 NODE = b"node" + bytes(4)

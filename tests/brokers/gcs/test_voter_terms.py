@@ -12,7 +12,8 @@ from tests.brokers.gcs.voters_world import PEER, World
 from zray.brokers.disk.entries import ENTRY
 from zray.brokers.gcs.consensus import SILENT_S
 from zray.brokers.gcs.voter_frames import APPENDED
-from zray.brokers.gcs.wire import ANSWERS, NODE_LEASE_S
+from zray.brokers.gcs.wire import ANSWERS
+from zray.protocol.limits import NODE_LEASE_S
 
 
 @pytest.fixture

@@ -1,0 +1,106 @@
+"""The lease settings of a cluster, and leases while the GCS's own node is stalled."""
+
+from __future__ import annotations
+
+import pytest
+
+from zray.brokers.gcs.records import NodeRecord
+from zray.errors import GcsError, LocalProtocolError
+from zray.protocol.limits import NODE_LEASE_S
+
+HEAD = b"head" + bytes(4)
+OTHER = b"othr" + bytes(4)
+ACTOR = b"othrdriv" + bytes(8)
+
+
+def leases_of(world, node):
+    record = NodeRecord.unpack(world.store.get("nodes", node).value)
+    return record.lease_s, record.grace_s
+
+
+def head_and_other(world):
+    world.local_node = HEAD
+    world.open()
+    head, other = world.client(HEAD), world.client(OTHER)
+    head.join(HEAD)
+    other.join(OTHER)
+    return head, other
+
+
+def relay_for(world, seconds):
+    """Let time pass while the local node relays frames."""
+    for _ in range(round(seconds * 10)):
+        world.replica.relay_heard(world.now)
+        world.passes(0.1, step=0.1)
+
+
+def test_the_gcs_never_expires_the_lease_of_its_own_node(world):
+    head, other = head_and_other(world)
+    head.is_connected = other.is_connected = False
+    relay_for(world, 3 * NODE_LEASE_S)
+    assert world.replica.machine.alive == {HEAD: 1}
+
+
+def test_no_lease_expires_while_the_local_node_has_never_been_heard(world):
+    head, other = head_and_other(world)
+    head.is_connected = other.is_connected = False
+    world.open()
+    world.passes(3 * NODE_LEASE_S)
+    assert world.replica.machine.alive == {HEAD: 1, OTHER: 1}
+    assert world.replica.next_deadline() > world.now, "the GCS would spin during the stall"
+    relay_for(world, NODE_LEASE_S - 0.5)
+    assert OTHER in world.replica.machine.alive
+    relay_for(world, 1.0)
+    assert OTHER not in world.replica.machine.alive
+
+
+def test_only_a_head_changes_the_settings_and_a_node_keeps_those_it_joined_with(world):
+    head, other = world.client(HEAD), world.client(OTHER)
+    assert head.ask("LEASE_SETTINGS", {"lease_s": 8.0}, True) is True
+    head.join(HEAD)
+    assert other.ask("LEASE_SETTINGS", {"lease_s": 8.0, "grace_s": 10.0}, False) is False
+    with pytest.raises(GcsError, match="the cluster has lease_s=8 and grace_s=10"):
+        other.ask("LEASE_SETTINGS", {"lease_s": 3.0}, False)
+    head.ask("LEASE_SETTINGS", {"lease_s": 3.0, "grace_s": 60.0}, True)
+    other.join(OTHER)
+    assert head.join(HEAD) == 2
+    assert (leases_of(world, HEAD), leases_of(world, OTHER)) == ((8.0, 10.0), (3.0, 60.0))
+
+
+@pytest.mark.parametrize("given", [{"lease_s": 1.0}, {"lease_s": float("nan")}, {"grace_s": 0}])
+def test_settings_out_of_range_are_malformed(world, given):
+    with pytest.raises(LocalProtocolError):
+        world.client().ask("LEASE_SETTINGS", given, True)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_node_is_dead_after_the_configured_lease(world, restarts):
+    node = world.client()
+    node.ask("LEASE_SETTINGS", {"lease_s": 8.0}, True)
+    node.join(OTHER)
+    world.passes(1.0)
+    node.is_connected = False
+    if restarts:
+        world.open()
+    world.passes(7.5)
+    assert OTHER in world.replica.machine.alive
+    world.passes(1.0)
+    assert OTHER not in world.replica.machine.alive
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_names_of_a_node_declared_dead_early_stay_taken_for_its_whole_lease(world, restarts):
+    head, node = world.client(HEAD), world.client(OTHER)
+    head.ask("LEASE_SETTINGS", {"lease_s": 8.0}, True)
+    node.join(OTHER)
+    node.ask("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a"})
+    head.ask("LEASE_SETTINGS", {"lease_s": 2.0}, True)
+    node.is_connected = False
+    world.replica.disconnected(OTHER)
+    world.run()
+    if restarts:
+        world.open()
+    world.passes(7.5)
+    assert world.store.scan("names").entries
+    world.passes(1.0)
+    assert not world.store.scan("names").entries
