@@ -21,7 +21,7 @@ RUNS = 5
 # Each costs more than all of zray: a broker or a script that only asks for help pays none of it.
 LAZY = (
     *("asyncio", "cloudpickle", "concurrent.futures", "lmdb", "multiprocessing", "numpy"),
-    *("psutil", "rich", "typer", "zmq"),
+    *("pathspec", "psutil", "rich", "typer", "zmq"),
 )
 
 

@@ -1,84 +1,114 @@
-"""Which files are left out, as .gitignore says it.
+"""Matches paths against gitignore patterns, with the results that git gives.
 
-What    Ignored has the patterns of one folder, and says of paths below it whether they are ignored.
+What    Ignored holds the patterns of one directory. pathspec translates each pattern; this module
+        adds what pathspec lacks: matching of bytes, POSIX character classes, and matching of one
+        entry without its descendants.
 Never   reads a file.
 """
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable
+from typing import NamedTuple
+
+_END = "\0"
+"""Ends each pattern and each path, so that `!*/` re-includes a directory but not its files."""
+_TOKEN = re.compile(
+    r"\\.|\[(?P<negated>[!^]?+)(?P<set>\]?+(?:\[:[^\]]*:\]|\\.|[^\]])*+)\]"
+    r"|(?P<stars>\*{3,})|(?P<invalid>[\[\\])",
+    re.DOTALL,
+)
+_SET_ITEM = re.compile(r"\[:([^\]]*):\]|\\?(.)(?:-\\?(.))?", re.DOTALL)
+_CLASSES = {
+    "alnum": "0-9A-Za-z",
+    "alpha": "A-Za-z",
+    "blank": " \t",
+    "cntrl": "\x01-\x1f\x7f",
+    "digit": "0-9",
+    "graph": "!-~",
+    "lower": "a-z",
+    "print": " -~",
+    "punct": "!-/:-@[-`{-~",
+    "space": " \t\n\r",
+    "upper": "A-Z",
+    "xdigit": "0-9A-Fa-f",
+}
+
+
+class _Rule(NamedTuple):
+    regex: re.Pattern[str]
+    ignores: bool
+    folders_only: bool
 
 
 class Ignored:
-    """The patterns of one folder; of those that fit a path the last one counts.
+    """The patterns of one directory. The last pattern that matches a path decides.
 
     Args:
-        patterns: lines as in a .gitignore: ``*``, ``?``, ``[a-z]``, ``**``, with ``!`` for what is
-            kept all the same, ``/`` at the end for folders only, and elsewhere for one place.
+        patterns: lines of a .gitignore. As in git, a malformed pattern matches nothing.
     """
 
     def __init__(self, patterns: Iterable[str]) -> None:
         self._rules = [rule for line in patterns if (rule := _rule(line)) is not None]
 
     def verdict(self, path: str, *, is_folder: bool) -> bool | None:
-        """Return whether a path below the folder is ignored, None where no pattern says so.
+        """Return whether a path is ignored, or None if no pattern matches it.
 
         Args:
-            path: relative to the folder, with "/" between its parts.
-            is_folder: whether it is one.
+            path: relative to the directory. The caller has checked its parent directories.
+            is_folder: whether the path is a directory.
         """
-        for expression, ignores, folders_only in reversed(self._rules):
-            if (is_folder or not folders_only) and expression.fullmatch(path):
-                return ignores
+        text = _bytewise(path) + _END
+        for rule in reversed(self._rules):
+            if (is_folder or not rule.folders_only) and rule.regex.search(text):
+                return rule.ignores
         return None
 
 
-def _rule(line: str) -> tuple[re.Pattern[str], bool, bool] | None:
-    """Return what a pattern matches, whether it ignores that, and whether it means folders only."""
-    pattern = line.rstrip("\r\n")
-    if not pattern.endswith("\\ "):
-        pattern = pattern.rstrip()
-    if not pattern or pattern.startswith("#"):
-        return None
-    ignores = not pattern.startswith("!")
-    pattern = pattern.removeprefix("!")
+def _bytewise(text: str) -> str:
+    return os.fsencode(text).decode("latin-1")
+
+
+def _rule(line: str) -> _Rule | None:
+    from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
+
+    pattern = _bytewise(line).removesuffix("\n").removesuffix("\r").partition(_END)[0]
+    pattern = re.sub(r"(?s)(\\.)| +\Z", r"\1", pattern)  # Drops unescaped trailing spaces.
     folders_only = pattern.endswith("/")
-    pattern = pattern.rstrip("/").removeprefix("./")
-    if not pattern:
+    # A trailing ** needs a segment of its own in front of the end marker.
+    pattern = re.sub(r"(?<=/)\*\*\Z", "**/*", pattern.removesuffix("/"))
+    try:
+        regex, ignores = GitIgnoreSpecPattern.pattern_to_regex(_TOKEN.sub(_plain, pattern) + _END)
+    except ValueError:
         return None
-    if "/" not in pattern:
-        pattern = f"**/{pattern}"  # Without a place it is meant wherever it is.
-    return re.compile(_expression(pattern.lstrip("/")), re.DOTALL), ignores, folders_only
+    return None if regex is None else _Rule(re.compile(regex, re.S), bool(ignores), folders_only)
 
 
-def _expression(pattern: str) -> str:
-    parts = pattern.split("/")
-    found = ""
-    for number, part in enumerate(parts):
-        is_last = number == len(parts) - 1
-        if part == "**":
-            found += ".+" if is_last else "(?:.+/)?"
+def _plain(token: re.Match[str]) -> str:
+    """Rewrite a token in a form that pathspec reads as git does. Raises ValueError if malformed."""
+    if token["invalid"]:
+        raise ValueError("unclosed bracket or trailing backslash")
+    if token["set"] is None:
+        return {"\\/": "/"}.get(token[0], "**" if token["stars"] else token[0])
+    members = _members(token["set"])
+    if token["negated"]:
+        members = set(map(chr, range(1, 256))) - members
+    # "]" is literal only at the start and "-" only at the end. No path contains U+0100, which
+    # keeps "!" and "^" from the start.
+    middle = "".join(sorted(members - set("]-/")))
+    return f"[{']' * (']' in members)}\u0100{middle}{'-' * ('-' in members)}]"
+
+
+def _members(items: str) -> set[str]:
+    members: set[str] = set()
+    for item in _SET_ITEM.finditer(items):
+        name, first, last = item.groups()
+        if name is None:
+            members |= {first, *map(chr, range(ord(first), ord(last or first) + 1))}
+        elif name in _CLASSES:
+            members |= _members(_CLASSES[name])
         else:
-            found += _part(part) + ("" if is_last else "/")
-    return found
-
-
-def _part(part: str) -> str:
-    found, at = "", 0
-    while at < len(part):
-        letter, at = part[at], at + 1
-        end = part.find("]", at + 1 + (part[at : at + 1] in ("!", "^"))) if letter == "[" else -1
-        if letter == "*":
-            found += "[^/]*"
-        elif letter == "?":
-            found += "[^/]"
-        elif end > 0:
-            inside = part[at:end].replace("\\", "\\\\").replace("[", "\\[")
-            found += f"[{'^' + inside[1:] if inside[0] in '!^' else inside}]"
-            at = end + 1
-        elif letter == "\\" and at < len(part):
-            found, at = found + re.escape(part[at]), at + 1
-        else:
-            found += re.escape(letter)
-    return found
+            raise ValueError("unknown character class")
+    return members

@@ -43,6 +43,30 @@ def test_a_folder_goes_without_what_its_owner_ignores(project):
     assert _names(found) == [".gitignore", "a.py", "inside/b.txt", "run.sh"]
 
 
+def test_no_source_of_patterns_includes_what_another_excludes(project):
+    (project / ".gitignore").write_text("!*\nrun.sh\n")
+    (project / ".rayignore").write_text("!*\n*.log\n")
+    (project / "inside" / ".gitignore").write_text("!*\n")
+    found = archives.contents_of(str(project), excludes=["*.txt", "./a.py", ".*ignore", "!run.sh"])
+    assert _names(found) == ["empty/", "inside/"]
+
+
+def test_a_rayignore_counts_when_gitignore_is_switched_off(project, monkeypatch):
+    monkeypatch.setenv("RAY_RUNTIME_ENV_IGNORE_GITIGNORE", "1")
+    (project / ".rayignore").write_text("*\n!a.py\n")
+    assert _names(archives.contents_of(str(project))) == ["a.py"]
+
+
+def test_file_names_arrive_byte_for_byte(tmp_path):
+    names = [b"100%41", b"caf\xe9%41.txt", "é".encode()]
+    (tmp_path / "sent").mkdir()
+    for name in names:
+        (tmp_path / "sent" / os.fsdecode(name)).touch()
+    data = _packed(archives.contents_of(str(tmp_path / "sent")))
+    archives.unpack(io.BytesIO(data), str(tmp_path / "made"))
+    assert sorted(os.listdir(bytes(tmp_path / "made"))) == names
+
+
 def test_a_gitignore_can_be_ignored(project, monkeypatch):
     (project / ".gitignore").write_text("*\n")
     assert archives.contents_of(str(project)) == []
