@@ -141,14 +141,14 @@ def detect_gpus(
     uuids = _gpus_of_driver(Path(root)) or _gpus_of_nvidia_smi(environ)
     if visible is None:
         return tuple(str(index) for index in range(len(uuids)))
-    found: list[str] = []
+    entries: dict[int | str, str] = {}
     for entry in visible:
-        known = int(entry) < len(uuids) if entry.isdigit() else _is_uuid_of(entry, uuids)
+        device = _device_of(entry, uuids)
         # CUDA ends the list at the first entry that names no device, and so does this.
-        if not known:
+        if device is None:
             break
-        found.append(entry)
-    return tuple(found)
+        entries.setdefault(device, entry)
+    return tuple(entries.values())
 
 
 def _given_gpus(
@@ -186,7 +186,7 @@ def _devices(kind: str, count: float, environ: Mapping[str, str]) -> list[str]:
 
 
 def _visible_gpus(environ: Mapping[str, str]) -> tuple[str, ...] | None:
-    """Return the entries of CUDA_VISIBLE_DEVICES, or None where it is not set."""
+    """Return the distinct entries of CUDA_VISIBLE_DEVICES, or None where it is not set."""
     text = environ.get("CUDA_VISIBLE_DEVICES")
     if text is None:
         return None
@@ -195,12 +195,17 @@ def _visible_gpus(environ: Mapping[str, str]) -> tuple[str, ...] | None:
         if not entry or entry in ("-1", "NoDevFiles"):
             break
         entries.append(entry)
-    return tuple(entries)
+    return tuple(dict.fromkeys(entries))
 
 
-def _is_uuid_of(entry: str, uuids: list[str]) -> bool:
-    """CUDA takes a unique prefix of a UUID; a MIG slice is not listed, so it is believed."""
-    return entry.startswith("MIG-") or any(uuid.startswith(entry) for uuid in uuids if uuid)
+def _device_of(entry: str, uuids: list[str]) -> int | str | None:
+    """Return the index of the GPU that an entry names, or None if it names none or several."""
+    if entry.startswith("MIG-"):
+        return entry  # The driver does not list MIG slices, so the entry is trusted.
+    if entry.isdecimal():
+        return int(entry) if int(entry) < len(uuids) else None
+    matches = [index for index, uuid in enumerate(uuids) if uuid.startswith(entry)]
+    return matches[0] if len(matches) == 1 else None
 
 
 def _gpus_of_driver(root: Path) -> list[str]:
