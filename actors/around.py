@@ -1,23 +1,26 @@
 """What one worker has around it by its runtime_env: variables, folders, modules, packages.
 
-What    Around takes its variables on, and knows where modules lie. Its packages come first: they
-        need an interpreter of their own, since numpy and what else the zygote has loaded can't be
-        loaded again in another version. So a worker with packages leaves the zygote's by exec(),
-        and takes 0.3 s to start; one without them takes nothing of that.
+What    Around knows the variables and where modules lie. A forked worker can't load the zygote's
+        modules in another version, and it ignores variables that are read at start-up. A worker
+        with packages or such variables therefore calls exec(), which takes 0.3 s.
 Never   lets a worker die of what it can't have: its tasks and actors say so.
 """
 
 from __future__ import annotations
 
+import hashlib
 import importlib
 import json
+import mmap
 import os
 import re
+import site
+import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from zray.errors import RuntimeEnvSetupError
 from zray.protocol.environments import (
@@ -32,6 +35,15 @@ from zray.protocol.ids import JOB_VARIABLE
 
 _REFERENCE = re.compile(r"\$\{(\w+)\}")
 _INSTALLED = ("site-packages", "dist-packages")
+_READ_AT_START = re.compile(
+    r"PYTHON.*|MIMALLOC_.*"  # The interpreter.
+    r"|LD_.*|GLIBC_TUNABLES|(TC|JE_)?MALLOC_.*|GCONV_PATH|[A-Z]+SAN_OPTIONS"  # Loader, allocators.
+    r"|TZ(DIR)?|LANG(UAGE)?|LC_.*|LOCPATH"  # The C library.
+    r"|(G?OMP|KMP|OPENBLAS|GOTO|MKL|BLIS|FLEXIBLAS|NPY|NUMPY|MSGPACK|OPENSSL)_.*"  # Zygote imports.
+)
+_DIGEST_BYTES = 16
+_probed = mmap.mmap(-1, 256 * _DIGEST_BYTES)
+"""A direct-mapped cache of the variables that passed the probe, shared by the zygote's children."""
 
 
 class Around:
@@ -41,7 +53,7 @@ class Around:
         directory: of the node.
         variables: what the node tells its workers apart by.
         refusal: why it has not got its packages; "": it has them.
-        is_alone: whether its interpreter is its own, for the sake of its packages.
+        package_path: the entries of sys.path that its own packages have added.
     """
 
     def __init__(
@@ -50,18 +62,20 @@ class Around:
         variables: Mapping[str, str],
         *,
         refusal: str = "",
-        is_alone: bool = False,
+        package_path: Sequence[str] = (),
     ) -> None:
         self.variables = dict(variables)
         self.variables.pop(JOB_VARIABLE, None)
         self._refusal = refusal
-        self._is_alone = is_alone
+        self._package_path = package_path
         parts = parts_of(self.variables)
         folder = parts.get("working_dir")
         self.names = [*([folder] if folder else []), *parts.get("py_modules", ())]
         """Of its files."""
         self.hook: str | None = parts.get(HOOK)
         """What is to be called here before anything runs; None: nothing, or it was."""
+        given = os.environ.get("PYTHONPATH", "") if "PYTHONPATH" in variables else ""
+        self._python_path = [entry for entry in given.split(os.pathsep) if entry]
         self._held: list[int] = []
         self.folder: str | None = None
         """Where it works; None: where its driver does."""
@@ -87,6 +101,8 @@ class Around:
                 self._held.append(hold(folder, partial(read, name)))
             if self.folder is not None:
                 os.chdir(self.folder)
+            # A child process of a task imports from the same folders, wherever it runs.
+            os.environ["PYTHONPATH"] = _joined(*self._modules, os.environ.get("PYTHONPATH"))
         except Exception as error:  # Whatever it is, tasks and actors say so.
             self._refusal = f"the files of a runtime_env did not come to this node: {error}"
 
@@ -116,22 +132,21 @@ class Around:
             raise RuntimeEnvSetupError(self._refusal, option="runtime_env") from error
 
     def path(self, of_job: list[str]) -> list[str]:
-        """Return where modules are looked for, in order.
+        """Return where modules are looked for, in order. Call this in the working directory.
 
         Args:
             of_job: where the job's driver does.
         """
         path = list(of_job)
-        if self._is_alone:
-            # Packages of this worker's own come before those that the driver has.
-            first = next((each for each in path if os.path.basename(each) in _INSTALLED), None)
-            at = len(path) if first is None else path.index(first)
-            path[at:at] = [each for each in sys.path if each.startswith(sys.prefix + os.sep)]
-        path = [*self._modules, *path]
+        # Packages of this worker's own come before those that the driver has.
+        first = next((each for each in path if os.path.basename(each) in _INSTALLED), None)
+        at = len(path) if first is None else path.index(first)
+        path[at:at] = self._package_path
+        path = [*self._modules, *map(os.path.abspath, self._python_path), *path]
         return path + [entry for entry in sys.path if entry not in path]
 
 
-def set_variables(variables: Mapping[str, str]) -> None:
+def _set_variables(variables: Mapping[str, str]) -> None:
     """Set environment variables; ``${NAME}`` in one is what the node has under that name.
 
     What is more than a variable is not set: what tasks start has no use for it, and the kernel
@@ -143,34 +158,84 @@ def set_variables(variables: Mapping[str, str]) -> None:
             os.environ[name] = _REFERENCE.sub(lambda found: before.get(found[1], ""), text)
 
 
-def take_packages(directory: str, variables: Mapping[str, str], request: Mapping[str, Any]) -> str:
-    """Go on in the interpreter that has this worker's packages.
+def _joined(*entries: str | None) -> str:
+    return os.pathsep.join(filter(None, entries))
+
+
+def enter(directory: str, variables: Mapping[str, str], request: Mapping[str, Any]) -> str:
+    """Set this worker's variables, and exec() a new interpreter if they or its packages need one.
 
     Args:
         directory: of the node.
         variables: of the worker.
-        request: what the worker is told when it begins there.
+        request: what the new interpreter is told.
 
-    Returns only where the packages are here already, or can't be had: then why.
+    Returns "" if the fork can go on, or the reason why the runtime_env can't be set up.
     """
-    from .packages import Environment, are_there, home_of
+    node = dict(os.environ)
+    user_base = site.getuserbase()
+    _set_variables(variables)
+    changed = sorted(
+        name
+        for name in variables
+        if _READ_AT_START.fullmatch(name) and os.environ[name] != node.get(name)
+    )
+    if not changed and ENVIRONMENT_VARIABLE not in variables:
+        return ""
+    from .packages import Environment, are_there
 
     parts = parts_of(variables)
-    if are_there(parts):
+    has_packages = not are_there(parts)
+    if not changed and not has_packages:
         return ""
-    environment = Environment(parts, home_of(directory))
+    # The new interpreter must find zray where the node has found it. It restores both variables.
+    restore = {name: os.environ.get(name) for name in ("PYTHONPATH", "PYTHONUSERBASE")}
+    os.environ.setdefault("PYTHONUSERBASE", user_base)
+    if "PYTHONPATH" in changed:
+        os.environ["PYTHONPATH"] = _joined(os.environ["PYTHONPATH"], node.get("PYTHONPATH"))
+    python, descriptors = sys.executable, [request["begun"]]
     try:
-        lock = environment.hold(setup_s(variables))
+        if has_packages:
+            environment = Environment(parts, directory)
+            descriptors.append(environment.hold(setup_s(variables)))
+            python = environment.python
+        if changed:
+            _probe(python, variables, changed)
+        told = {**request, "variables": dict(variables), "restore": restore}
+        told |= {"descriptors": descriptors, "node_path": sys.path if has_packages else None}
+        _exec(python, directory, told)
     except RuntimeEnvSetupError as error:
         return str(error)
     except Exception as error:  # A worker that dies while it starts is no fault of its node.
-        return f"the packages of a runtime_env can't be installed: {error}"
+        return f"a runtime_env can't be set up: {error}"
+
+
+def _probe(python: str, variables: Mapping[str, str], changed: list[str]) -> None:
+    """Raise RuntimeEnvSetupError if no worker can start: after exec() nobody could report it."""
+    from .packages import PROBE
+
+    own = sorted(item for item in variables.items() if item[0] != JOB_VARIABLE)
+    digest = hashlib.blake2b(ascii([python, own]).encode(), digest_size=_DIGEST_BYTES).digest()
+    slot = slice(digest[0] * _DIGEST_BYTES, (digest[0] + 1) * _DIGEST_BYTES)
+    if _probed[slot] == digest:
+        return
+    done = subprocess.run([python, "-P", "-c", PROBE], capture_output=True, check=False)
+    if done.returncode:
+        raise RuntimeEnvSetupError(
+            f"no worker can start with the env_vars {', '.join(changed)} of a runtime_env (status"
+            f" {done.returncode}). Python says:\n{done.stderr.decode(errors='replace')[-4000:]}",
+            option="runtime_env",
+        )
+    _probed[slot] = digest
+
+
+def _exec(python: str, directory: str, request: Mapping[str, Any]) -> NoReturn:
     with tempfile.TemporaryFile("w+", dir=directory) as file:
-        json.dump({**request, "variables": dict(variables), "lock": lock}, file)
+        json.dump(request, file)
         file.flush()
         file.seek(0)
-        for descriptor in (lock, request["begun"], file.fileno()):
+        for descriptor in (*request["descriptors"], file.fileno()):
             os.set_inheritable(descriptor, True)
         # -P: a module of the current folder must not be taken for one of Python's.
-        command = [environment.python, "-P", "-m", "zray.actors", "worker"]
-        os.execv(command[0], [*command, "--fd", str(file.fileno()), "--dir", directory])
+        command = [python, "-P", "-m", "zray.actors", "worker"]
+        os.execv(python, [*command, "--fd", str(file.fileno()), "--dir", directory])

@@ -1,20 +1,22 @@
 """How a worker begins: in a fork of the zygote, or in an interpreter of its own.
 
 What    begin() makes a worker of a process whose descriptors and signals are its own already.
-        begin_alone() does it where the worker's packages needed another interpreter
+        begin_alone() does it where the worker's runtime_env needed another interpreter
         (around.py), with what the process before it has left word of.
 Never   returns before the worker's work is over.
 """
 
 from __future__ import annotations
 
+import contextlib
 import faulthandler
 import gc
 import json
 import os
 import signal
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import NoReturn
 
 from zray.host.node_threads import guard_threads
 
@@ -57,7 +59,7 @@ def begin(
     *,
     variables: Mapping[str, str],
     refusal: str = "",
-    is_alone: bool = False,
+    package_path: Sequence[str] = (),
 ) -> int:
     """Be a worker; returns the status to exit with.
 
@@ -67,16 +69,16 @@ def begin(
         begun: descriptor and region of the memory where we note which calls have begun.
         variables: that the node gives this worker.
         refusal: why it has not got its packages; "": it has them.
-        is_alone: whether its interpreter is its own.
+        package_path: the entries of sys.path that its own packages have added.
     """
     from .around import Around
     from .host import run
 
-    around = Around(directory, variables, refusal=refusal, is_alone=is_alone)
+    around = Around(directory, variables, refusal=refusal, package_path=package_path)
     return run(directory, process, begun, around=around)
 
 
-def begin_alone(descriptor: int, directory: str) -> int:
+def begin_alone(descriptor: int, directory: str) -> NoReturn:
     """Go on as the worker that this process was before it took another interpreter.
 
     Args:
@@ -85,16 +87,28 @@ def begin_alone(descriptor: int, directory: str) -> int:
     """
     with open(descriptor, encoding="utf-8") as file:
         request = json.load(file)
-    for inherited in (request["begun"], request["lock"]):
+    for inherited in request["descriptors"]:
         os.set_inheritable(inherited, False)  # We have it; what tasks start does not.
+    started_with = {os.path.abspath(each) for each in os.getenv("PYTHONPATH", "").split(os.pathsep)}
+    for name, value in request["restore"].items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
+    not_own = started_with.union(request["node_path"] or sys.path)
+    package_path = [entry for entry in sys.path if entry not in not_own]
     import_everything()
     gc.collect()
     gc.freeze()
     prepare()
-    return begin(
+    status = begin(
         directory,
         bytes.fromhex(request["process"]),
         (request["begun"], request["region"]),
         variables=request["variables"],
-        is_alone=True,
+        package_path=package_path,
     )
+    with contextlib.suppress(OSError, ValueError):
+        sys.stdout.flush()
+        sys.stderr.flush()
+    os._exit(status)  # As a forked worker does: threads that tasks have left must not delay it.

@@ -17,19 +17,27 @@ import shutil
 import site
 import subprocess
 import sys
+import sysconfig
+import tempfile
 import time
 from collections.abc import Mapping
 from importlib import metadata, util
+from pathlib import Path
 from typing import Any
 
 from zray.errors import RuntimeEnvSetupError
-from zray.protocol.environments import INSTALLERS
+from zray.host.archives import unpack
+from zray.host.requirements import ROOT_URL, LocalPath
+from zray.protocol.environments import INSTALLERS, LocalFiles, files_at
+from zray.protocol.ids import JOB_VARIABLE
 
 _PLAIN = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]*)(?:==([A-Za-z0-9.+!]+))?")
 _COMPLETE = "complete"
 """A file that an environment gets last."""
 _SAID_MAX = 4000
-_TRIES = "from zray.actors import beginning; beginning.import_everything()"
+PROBE = "from zray.actors import beginning; beginning.import_everything()"
+"""A program that fails in an interpreter in which no worker could start."""
+_DOWNLOAD = "import sys; from zray.actors import packages; packages.download(*sys.argv[1:])"
 _UNUSED_S = 30 * 24 * 3600.0
 
 
@@ -38,25 +46,24 @@ class Environment:
 
     Args:
         parts: of the runtime_env that it is for.
-        home: folder of all of them.
+        directory: of the node.
     """
 
-    def __init__(self, parts: Mapping[str, Any], home: str) -> None:
+    def __init__(self, parts: Mapping[str, Any], directory: str) -> None:
         self._installer = next(name for name in INSTALLERS if name in parts)
         self._given: Mapping[str, Any] = parts[self._installer]
-        self._home = home
-        named = [sys.prefix, sys.version, self._installer, self._given, self._files()]
+        self._directory = directory
+        self._home = home = home_of(directory)
+        self._local = {name: LocalFiles(*at) for name, at in self._given.get("local", {}).items()}
+        # The hash of an archive is the same in every job; the objects that hold it are not.
+        hashes = {
+            name: [each.path, files_at(each.archive)[0] if each.archive else each.fingerprint]
+            for name, each in self._local.items()
+        }
+        named = [sys.prefix, sys.version, self._installer, {**self._given, "local": hashes}]
         digest = hashlib.blake2b(json.dumps(named, sort_keys=True).encode(), digest_size=16)
         self._place = os.path.join(home, digest.hexdigest())
         self.python = os.path.join(self._place, "bin", "python")
-
-    def _files(self) -> list[list[Any]]:
-        """Return of wheels and folders that are named by their paths whether they are the same."""
-        return [
-            [path, found.st_size, found.st_mtime_ns]
-            for path in self._given["packages"]
-            if os.path.isabs(path) and os.path.exists(path) and (found := os.stat(path))
-        ]
 
     def hold(self, limit_s: float) -> int:
         """Make it unless it is there; returns the descriptor of the lock that keeps it.
@@ -104,9 +111,15 @@ class Environment:
     def _install(self, until: float) -> None:
         uv = _uv() if self._installer == "uv" or util.find_spec("pip") is None else None
         _make_virtual(self._place, with_pip=uv is None and util.find_spec("pip") is None)
-        listed = os.path.join(self._place, "requirements.txt")
-        with open(listed, "w", encoding="utf-8") as file:
-            file.writelines(f"{line}\n" for line in self._given["packages"])
+        for name, files in self._local.items():
+            self._link(os.path.join(self._place, name), files, until)
+        root = Path(self._place).as_uri()
+        listed = {"requirements.txt": self._given["packages"], **self._given.get("included", {})}
+        for name, lines in listed.items():
+            text = "".join(f"{line}\n" for line in lines).replace(ROOT_URL, root)
+            # Without a byte order mark, pip decodes by the locale.
+            Path(self._place, name).write_text(text, "ascii" if text.isascii() else "utf-8-sig")
+        options = [each.replace(ROOT_URL, root) for each in self._given.get("options", ())]
         pip = [self.python, "-m", "pip", "--disable-pip-version-check", "--no-input"]
         name, into, after = "pip", [*pip, "install"], [*pip, "check"]
         if uv is not None:
@@ -114,11 +127,29 @@ class Environment:
             after = [uv, "pip", "check", "--python", self.python]
         if "version" in self._given:
             self._run(name, [*into, f"pip{self._given['version']}"], until)
-        self._run(name, [*into, "-r", listed, *self._given.get("options", ())], until)
+        self._run(name, [*into, "-r", "requirements.txt", *options], until)
         if "check" in self._given:
             self._run(name, after, until)
         # They may have replaced what a worker needs: then no worker could begin there.
-        self._run("a worker with them", [self.python, "-P", "-c", _TRIES], until)
+        self._run("a worker with them", [self.python, "-P", "-c", PROBE], until)
+
+    def _link(self, link: str, files: LocalFiles, until: float) -> None:
+        """Link to a local path of the submitter, or to a copy if this node sees other files."""
+        target = files.path
+        if not _is_here(files):
+            if not files.archive:
+                raise RuntimeEnvSetupError(
+                    f"this node lacks {files.path}, which the requirements of a runtime_env name,"
+                    f" and it could not be sent: {files.problem}",
+                    option="runtime_env",
+                )
+            target = f"{os.path.dirname(link)}.copy"
+            command = [sys.executable, "-P", "-c", _DOWNLOAD, self._directory, files.archive]
+            self._run(f"the download of {files.path}", [*command, target], until)
+            if files.is_file:
+                target = os.path.join(target, os.path.basename(files.path))
+        os.makedirs(os.path.dirname(link))
+        os.symlink(target, link)
 
     def _run(self, name: str, command: list[str], until: float) -> None:
         """Run an installer; what it says is for who has asked for its packages."""
@@ -126,6 +157,7 @@ class Environment:
         try:
             done = subprocess.run(
                 command,
+                cwd=self._place,  # The rewritten requirements have paths relative to it.
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
@@ -145,6 +177,40 @@ class Environment:
             + said.decode(errors="replace").strip()[-_SAID_MAX:],
             option="runtime_env",
         )
+
+
+def _is_here(files: LocalFiles) -> bool:
+    """Return whether this node sees the submitter's files. A build in place also sees `.git`."""
+    if not files.archive:
+        return os.path.exists(files.path)
+    try:
+        here = LocalPath(files.path, files.is_links, files.excludes)
+        return here.fingerprint() == files.fingerprint
+    except RuntimeEnvSetupError:
+        return False
+
+
+def download(directory: str, archive: str, folder: str) -> None:
+    """Unpack an archive from the object store into a new folder.
+
+    This runs as a driver in a child process, because a worker connects to its node only after its
+    packages are installed.
+    """
+    from zray import current
+    from zray.client.sent_files import read
+
+    # A detached actor's archive is stored as code, which a node looks up by job.
+    details = {"for_job": os.environ[JOB_VARIABLE]}
+    runtime = current.connect(
+        directory, log_to_driver=False, errors_to_driver=False, details=details
+    )
+    current.set_runtime(runtime)
+    try:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            file.writelines(read(runtime, archive))
+            unpack(file, folder)
+    finally:
+        runtime.close()
 
 
 def are_there(parts: Mapping[str, Any]) -> bool:
@@ -173,7 +239,7 @@ def home_of(directory: str) -> str:
         directory: the node's.
     """
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.join(os.path.expanduser("~"), ".cache")
-    home = os.path.join(cache, "zray", "environments")
+    home = os.path.abspath(os.path.join(cache, "zray", "environments"))
     try:
         os.makedirs(home, mode=0o700, exist_ok=True)
     except OSError:
@@ -195,8 +261,8 @@ def _make_virtual(place: str, *, with_pip: bool) -> None:
     folders = [*site.getsitepackages()]
     if site.ENABLE_USER_SITE:
         folders.append(site.getusersitepackages())
-    version = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    own = os.path.join(place, "lib", version, "site-packages", "_node.pth")
+    packages = sysconfig.get_path("purelib", "venv", {"base": place, "platbase": place})
+    own = os.path.join(packages, "_node.pth")
     with open(own, "w", encoding="utf-8") as file:
         file.writelines(f"import site; site.addsitedir({folder!r})\n" for folder in folders)
 

@@ -137,11 +137,11 @@ class Worker(Workplace):
 
     def _join_job(self, job: dict[str, Any]) -> None:
         """Import what the job's driver can import, in its order, from where it runs."""
-        sys.path[:] = self._around.path(list(map(native, job["path"])))
-        import_folders.begin()
         folder = None if self._around.folder else job["cwd"] and native(job["cwd"])
         if folder and os.path.isdir(folder):
             os.chdir(folder)
+        sys.path[:] = self._around.path(list(map(native, job["path"])))
+        import_folders.begin()
         os.environ["ZRAY_JOB_ID"] = job["job"]
         self.runtime.namespace = job["namespace"]
         self.runtime.errors.is_on = job.get("errors", True)

@@ -23,10 +23,9 @@ from typing import Any
 from zray.net.channel import Channel
 from zray.net.wake import Wake
 from zray.protocol import frames, messages
-from zray.protocol.environments import ENVIRONMENT_VARIABLE
 from zray.store.lease_table import LeaseTable
 
-from .around import set_variables, take_packages
+from .around import enter
 from .beginning import begin, import_everything, prepare
 from .descendants import WORKER_VARIABLE, Descendants, adopt_orphans, end_all, lead_group
 from .folders import Unused
@@ -181,12 +180,10 @@ def _become_worker(
         os.close(err)
         prepare()
         variables, begun = arguments["env"], arguments["begun"]
-        region, refusal = arguments["region"], ""
-        set_variables(variables)
+        region = arguments["region"]
         os.environ[WORKER_VARIABLE] = process.hex()
-        if ENVIRONMENT_VARIABLE in variables:
-            told = {"process": process.hex(), "begun": begun, "region": region}
-            refusal = take_packages(directory, variables, told)
+        told = {"process": process.hex(), "begun": begun, "region": region}
+        refusal = enter(directory, variables, told)
         status = begin(directory, process, (begun, region), variables=variables, refusal=refusal)
     except BaseException:
         import traceback

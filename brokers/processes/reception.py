@@ -8,6 +8,7 @@ Never   keeps a descriptor that a stranger sends, or more than a few bytes of wh
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -179,6 +180,9 @@ class Reception:
         for name in ("cwd", "entrypoint", "namespace"):
             if type(details.get(name, "")) not in (str, type(None)):
                 raise errors.RemoteProtocolError(f"HELLO with a malformed {name}")
+        job = details.get("for_job", "")
+        if type(job) is not str or not re.fullmatch("([0-9a-f]{16})?", job):
+            raise errors.RemoteProtocolError("HELLO with a malformed for_job")
         path = details.get("path", [])
         if type(path) is not list or not all(type(entry) is str for entry in path):
             raise errors.RemoteProtocolError("HELLO with a malformed path")

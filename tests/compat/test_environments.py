@@ -7,6 +7,7 @@ What    Folders, modules, zip files and packages. Packages are tiny wheels made 
 import logging
 import os
 import shutil
+import subprocess
 import sys
 import threading
 import zipfile
@@ -120,6 +121,50 @@ def test_a_variable_may_refer_to_one_of_the_node():
     assert ray.get(ref, timeout=30) == f"{os.environ['HOME']}::$HOME"
 
 
+def test_variables_that_are_read_at_start_up_take_effect(project):
+    with open("/proc/self/maps") as maps:
+        library = next(line.split(None, 5)[5].strip() for line in maps if "/libm." in line)
+    shutil.copy(library, project / "libof_test.so")
+    (project / "inside" / "of_python_path.py").touch()
+    variables = {
+        "PYTHONPATH": "inside",
+        "LD_LIBRARY_PATH": str(project),
+        "TZ": "XXX-5",
+        "PYTHONHASHSEED": "0",
+        "PYTHONOPTIMIZE": "2",
+    }
+
+    def effects():
+        import ctypes
+        import time
+
+        __import__("of_python_path")
+        ctypes.CDLL("libof_test.so")
+        return time.localtime(0).tm_hour, sys.flags.hash_randomization, sys.flags.optimize
+
+    class Holder:
+        def nested(self):
+            return effects(), ray.get(ray.remote(effects).remote())
+
+    env = {"env_vars": variables, "working_dir": str(project)}
+    holder = ray.remote(runtime_env=env)(Holder).remote()
+    assert ray.get(holder.nested.remote(), timeout=50) == ((5, 0, 2), (5, 0, 2))
+
+
+def test_variables_with_which_python_can_not_start_are_an_error():
+    ref = look.options(runtime_env={"env_vars": {"PYTHONHASHSEED": "often"}}).remote()
+    with pytest.raises(ray.exceptions.RuntimeEnvSetupError, match="PYTHONHASHSEED must be"):
+        ray.get(ref, timeout=50)
+
+
+def test_a_child_process_in_another_directory_imports_from_the_working_dir(project):
+    @ray.remote(runtime_env={"working_dir": str(project)})
+    def child():
+        return subprocess.call([sys.executable, "-c", "import rates_of_project"], cwd="/")
+
+    assert ray.get(child.remote(), timeout=50) == 0
+
+
 def test_modules_come_as_folders_files_and_wheels(tmp_path):
     package = tmp_path / "package_of_folder"
     package.mkdir()
@@ -186,6 +231,51 @@ def test_a_task_has_its_packages_before_those_of_its_node(tmp_path, cache, insta
         return importlib.metadata.version("psutil"), psutil.VALUE, tiny.VALUE, numpy.arange(3).sum()
 
     assert ray.get(versions.remote(), timeout=50) == ("1.0", 1, 1, 3)
+
+
+EDITABLE_BACKEND = """
+import os, zipfile
+
+def build_editable(wheel_directory, *_others):
+    name, info = "editable_of_test-1-py3-none-any.whl", "editable_of_test-1.dist-info"
+    about = "Metadata-Version: 2.1\\nName: editable_of_test\\nVersion: 1"
+    with zipfile.ZipFile(os.path.join(wheel_directory, name), "w") as wheel:
+        wheel.writestr("editable_of_test.pth", os.getcwd())
+        wheel.writestr(f"{info}/METADATA", about)
+        wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\\nRoot-Is-Purelib: true")
+        wheel.writestr(f"{info}/RECORD", "")
+    return name
+"""
+
+
+def test_requirements_bring_their_files_to_a_node_that_lacks_them(tmp_path, cache, monkeypatch):
+    project = tmp_path / "my project"
+    (project / "reqs").mkdir(parents=True)
+    monkeypatch.chdir(project)
+    for version in ("1.0", "2.0"):
+        make_wheel(project / "reqs" / "wheels", "pinned_of_test", version, f"VALUE = {version}")
+    wheel = os.path.basename(make_wheel(project, "by_path_of_test"))
+    (project / "reqs" / "pins.txt").write_text("pinned_of_test==1.0")
+    lines = ["--no-index", "-f wheels", "-c pins.txt", "pinned_of_test", f"./{wheel}", "-e ."]
+    (project / "reqs" / "all.txt").write_text("\n".join(lines))
+    (project / "editable_of_test.py").write_text("VALUE = 3")
+    (project / "backend.py").write_text(EDITABLE_BACKEND)
+    (project / "pyproject.toml").write_text(
+        '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]'
+    )
+
+    @ray.remote(runtime_env={"pip": "reqs/all.txt", "env_vars": cache})
+    def values():
+        return [__import__(f"{name}_of_test").VALUE for name in ("pinned", "by_path", "editable")]
+
+    @ray.remote
+    def call(functions):
+        return ray.get(functions[0].remote())
+
+    sent = ray.put([values])  # Serializing the function sends its files.
+    monkeypatch.chdir(tmp_path)
+    shutil.rmtree(project)
+    assert ray.get(call.remote(sent), timeout=55) == [1.0, 1, 3]
 
 
 def test_packages_are_installed_once_for_many(tmp_path, cache):

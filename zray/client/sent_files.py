@@ -12,17 +12,16 @@ from __future__ import annotations
 import hashlib
 import mmap
 import os
-import re
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import IO, Any
 
 from zray.client.runtime import Runtime
 from zray.errors import RuntimeEnvSetupError, SerializationError
 from zray.host import archives
-from zray.host.text_files import text_of
-from zray.protocol.environments import FILES, HOOK, INSTALLERS, files_at, files_name
+from zray.host.requirements import LocalPath, Requirements
+from zray.protocol.environments import FILES, HOOK, INSTALLERS, LocalFiles, files_at, files_name
 from zray.refs import ObjectRef, restore
 from zray.serialization import functions
 
@@ -31,9 +30,6 @@ _OBJECT_BYTES = 16 << 20
 _PART_BYTES = 4 << 20
 """Of files in the GCS: the node does other things between two of them."""
 _IN_GCS = "gcs-"
-_MORE = re.compile(r"\s*(?:-r|--requirement)[\s=]*(.*?)(?:\s+#.*)?\s*")
-"""A line that stands for a file of further requirements."""
-_COMMENT = re.compile(r"(^|\s)#.*")
 
 
 def keep(runtime: Runtime, parts: Mapping[str, Any]) -> dict[str, Any]:
@@ -43,6 +39,14 @@ def keep(runtime: Runtime, parts: Mapping[str, Any]) -> dict[str, Any]:
         found["working_dir"] = _kept(runtime, found["working_dir"])
     if "py_modules" in found:
         found["py_modules"] = [_kept(runtime, each) for each in found["py_modules"]]
+    for installer in INSTALLERS:
+        if local := found.get(installer, {}).get("local"):
+            records = {name: LocalFiles(*fields) for name, fields in local.items()}
+            kept = {
+                name: each._replace(archive=each.archive and _kept(runtime, each.archive))
+                for name, each in records.items()
+            }
+            found[installer] = {**found[installer], "local": kept}
     return found
 
 
@@ -62,7 +66,7 @@ def send(runtime: Runtime, given: Mapping[str, Any]) -> dict[str, Any]:
         ]
     for installer in INSTALLERS:
         if installer in found:
-            found[installer] = {**found[installer], "packages": _requirements(found[installer])}
+            found[installer] = _send_requirements(runtime, found[installer], excludes)
     if callable(found.get(HOOK)):
         found[HOOK] = _send_hook(runtime, found[HOOK])
     return found
@@ -80,43 +84,35 @@ def _send_hook(runtime: Runtime, hook: Any) -> str:
     return identity.hex()
 
 
-def _requirements(given: Mapping[str, Any]) -> list[str]:
-    """Return what is to be installed, line by line; of files here, their whole paths."""
+def _send_requirements(
+    runtime: Runtime, given: Mapping[str, Any], excludes: tuple[str, ...]
+) -> dict[str, Any]:
+    """Return the `pip` or `uv` part of a runtime_env with the files that it refers to."""
+    part = dict(given)
+    if "included" in part or "local" in part:
+        return part  # An earlier call has rewritten it.
+    requirements = Requirements(excludes)
     packages = given["packages"]
-    listed = _of_file(packages) if isinstance(packages, str) else _with_files(packages)
-    lines = [_COMMENT.sub("", line).strip() for line in listed]
-    return [os.path.abspath(line) if _is_file(line) else line for line in lines if line]
+    is_file = isinstance(packages, str)
+    part["packages"] = (requirements.of_file if is_file else requirements.of_lines)(packages)
+    if "options" in given:
+        part["options"] = requirements.of_arguments(given["options"])
+    if requirements.included:
+        part["included"] = requirements.included
+    if requirements.local:
+        part["local"] = {name: _send_local(runtime, at) for name, at in requirements.local.items()}
+    return part
 
 
-def _with_files(
-    lines: Iterable[str], folder: str = "", within: tuple[str, ...] = ()
-) -> Iterator[str]:
-    """Yield lines, and in place of each that names a file of requirements what is in that."""
-    for line in lines:
-        named = _MORE.fullmatch(line)
-        if named is None:
-            yield line
-        else:
-            yield from _of_file(os.path.join(folder, named[1]), within)
-
-
-def _of_file(path: str, within: tuple[str, ...] = ()) -> Iterator[str]:
-    """Yield the lines of a file of requirements; ``within`` are those that have led to it."""
-    whole = os.path.abspath(os.path.expanduser(path))
+def _send_local(runtime: Runtime, local: LocalPath) -> LocalFiles:
+    is_file = not os.path.isdir(local.path)
+    record = partial(LocalFiles, local.path, is_file, local.is_links, local.excludes)
     try:
-        if whole in within:
-            raise ValueError("it names itself")
-        with open(whole, "rb") as file:
-            lines = text_of(file.read()).splitlines()
-    except (OSError, ValueError) as error:
-        raise _refused(f"the requirements of {path} can't be read: {error}") from None
-    yield from _with_files(lines, os.path.dirname(whole), (*within, whole))
-
-
-def _is_file(requirement: str) -> bool:
-    """Whether something here is to be installed, and no package that has the name of a folder."""
-    looks_so = os.sep in requirement or requirement.endswith((".whl", ".tar.gz", ".zip"))
-    return looks_so and os.path.exists(requirement)
+        contents = local.contents()
+    except RuntimeEnvSetupError as error:
+        # A large directory on a shared file system needs no copy. A node without it reports why.
+        return record(str(os.stat(local.path).st_mtime_ns), "", str(error))
+    return record(local.fingerprint(), _send_contents(runtime, local.path, contents), "")
 
 
 def _send_files(runtime: Runtime, path: str, excludes: tuple[str, ...], *, is_module: bool) -> str:
@@ -131,12 +127,19 @@ def _send_files(runtime: Runtime, path: str, excludes: tuple[str, ...], *, is_mo
         raise _refused(f"working_dir {path!r} is neither a folder nor a zip file")
     inside = os.path.basename(whole) if is_module and os.path.isdir(whole) else ""
     contents = archives.contents_of(whole, excludes=excludes, inside=inside)
-    key = (whole, hash(tuple(contents)))
+    return _send_contents(runtime, whole, contents, is_archive=is_archive)
+
+
+def _send_contents(
+    runtime: Runtime, whole: str, contents: list[archives.Content], *, is_archive: bool = False
+) -> str:
+    """Send the files of a path once. With ``is_archive`` the path is a zip file, sent as it is."""
+    key = (whole, hash((is_archive, *contents)))
     known = runtime.sent_files.get(key)
     if known is None:
         with tempfile.TemporaryFile() if not is_archive else open(whole, "rb") as file:
             if is_archive:
-                archives.check(file, path)
+                archives.check(file, whole)
             else:
                 _pack(contents, file)
             known = runtime.sent_files[key] = _put(runtime, file)

@@ -14,5 +14,6 @@ Never   talks to a node.
     node_threads.py    no thread of ours dies alone in a process of a node
     ignored_files.py   what a folder's owner leaves out, as .gitignore says it
     archives.py        folders and modules as one file, and folders again
+    requirements.py    pip requirements, rewritten to mean the same on every node
     freed_memory.py    memory that this process has freed stays with it for the next use
 """

@@ -122,6 +122,8 @@ def _strings(part: str, value: Any) -> list[str]:
 def _packages(part: str, value: Any) -> dict[str, Any]:
     """Return what to install: a list of requirements, or the path of a file of them."""
     fields = dict(value) if isinstance(value, Mapping) else {"packages": value}
+    # RuntimeContext.runtime_env has these fields, and a program may pass that dict on.
+    sent = {name: fields.pop(name) for name in ("included", "local") if name in fields}
     for name in fields:
         if name not in _FIELDS[part]:
             raise WrongValueError(f"{part} has no {name!r}: there are {', '.join(_FIELDS[part])}")
@@ -146,7 +148,7 @@ def _packages(part: str, value: Any) -> dict[str, Any]:
     options = fields.get("pip_install_options" if part == "pip" else "uv_pip_install_options")
     if options:
         found["options"] = _strings(part, options)
-    return found
+    return found | sent
 
 
 def _hook(part: str, value: Any) -> Any:

@@ -7,8 +7,8 @@ Never   reads a file, or looks at what is in a folder.
 """
 
 import json
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from .limits import ENVIRONMENT_SETUP_S
 
@@ -21,6 +21,22 @@ HOOK = "worker_process_setup_hook"
 """The part that is called in each process: "module.function", or the hash of its code."""
 LOGGING = "logging"
 """The part that says how a process logs: of a job's LoggingConfig, not of a runtime_env."""
+
+
+class LocalFiles(NamedTuple):
+    """A local path that pip requirements refer to, as the submitter has found it."""
+
+    path: str
+    is_file: bool
+    is_links: bool
+    """Whether it is the value of `--find-links`."""
+    excludes: Sequence[str]
+    fingerprint: str
+    """Tells a node whether it sees the same files at that path."""
+    archive: str
+    """The name of the copy that was sent; "" if the files could not be sent."""
+    problem: str
+    """Why the files could not be sent."""
 
 
 def merged(inherited: Mapping[str, str], given: Mapping[str, Any]) -> dict[str, str]:

@@ -11,15 +11,6 @@ NOBODY = cast(Any, None)
 """No runtime: requirements are words."""
 
 
-def test_a_requirement_is_not_a_folder_that_has_its_name(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "numpy").mkdir()
-    (tmp_path / "mine.whl").touch()
-    given = {"pip": {"packages": ["numpy", " mine.whl ", "./numpy", "", "other.whl"]}}
-    expected = ["numpy", str(tmp_path / "mine.whl"), str(tmp_path / "numpy"), "other.whl"]
-    assert send(NOBODY, given)["pip"]["packages"] == expected
-
-
 def listed(packages):
     return send(NOBODY, {"uv": {"packages": packages}})["uv"]["packages"]
 
@@ -28,8 +19,12 @@ def test_requirements_come_from_a_file_as_editors_save_it(tmp_path):
     path = tmp_path / "requirements.txt"
     path.write_bytes("\ufeff# mine\r\nnumpy>=1\u00a0 # arrays\r\nurl/#sha256=1\r\n".encode())
     assert listed(str(path)) == ["numpy>=1", "url/#sha256=1"]
-    path.write_text("numpy", encoding="utf-16")
-    with pytest.raises(RuntimeEnvSetupError, match="save it as UTF-8"):
+    path.write_text("numpy", encoding="utf-16")  # As `pip freeze >` in PowerShell saves it.
+    assert listed(str(path)) == ["numpy"]
+    path.write_bytes(b"# coding: latin-1\nnumpy # \xe9")
+    assert listed(str(path)) == ["numpy"]
+    path.write_bytes(b"numpy # \xe9")
+    with pytest.raises(RuntimeEnvSetupError, match="save the file as UTF-8"):
         listed(str(path))
     with pytest.raises(RuntimeEnvSetupError, match="can't be read"):
         listed(str(tmp_path))
