@@ -13,6 +13,7 @@ import pytest
 
 from zray.brokers.capacity.resources import ResourceSet
 from zray.brokers.processes.outbox import Send
+from zray.brokers.scheduling.crashes import CRASHES_BEFORE_START_MAX
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.work import Fail, Run
 from zray.protocol.messages import RESULTS
@@ -185,3 +186,18 @@ def test_each_item_ends_once_wherever_its_worker_dies() -> None:
         left = sum(map(len, again.values()))
         assert len(failed) == runs
         assert ended + len(failed) + left == 5, (first_done, begun, runs, heard)
+
+
+@pytest.mark.parametrize("makes_progress", [False, True])
+def test_workers_that_die_between_tasks_do_not_keep_them_waiting_for_ever(
+    scheduler: Scheduler, makes_progress: bool
+) -> None:
+    submit(scheduler, 1, 8)
+    worker = WORKER
+    for death in range(1, CRASHES_BEFORE_START_MAX + 1):
+        assert not [each for each in scheduler.commands if isinstance(each, Fail)]
+        scheduler.worker_died(worker, "OSError", notes(1, death * makes_progress, runs=False))
+        worker = b"worker%02d" % death
+        start(scheduler, worker)
+    failed = [(e.reason, e.items) for e in scheduler.commands if isinstance(e, Fail)]
+    assert failed == ([] if makes_progress else [("OSError", list(range(8)))])

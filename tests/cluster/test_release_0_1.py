@@ -4,6 +4,7 @@ release_0_1_writer.py wrote the fixtures with that release. Never write them aga
 """
 
 import lzma
+import sys
 from pathlib import Path
 
 import msgpack
@@ -20,6 +21,10 @@ from zray.protocol import arguments, outcome
 from zray.protocol.arguments import UNKNOWN_ITEM, unpack_record
 from zray.refs import restore
 from zray.serialization import blob
+
+pytestmark = pytest.mark.skipif(
+    sys.version_info[:2] != (3, 11), reason="the fixtures contain bytecode of Python 3.11"
+)
 
 HERE = Path(__file__).parent
 FIXTURE = msgpack.unpackb(

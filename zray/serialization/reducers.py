@@ -17,6 +17,8 @@ from functools import lru_cache, update_wrapper
 from types import CodeType, FunctionType
 from typing import Any, ClassVar
 
+from zray.errors import SerializationError
+
 from . import class_state, names_of_main, sentinels, sources, tensors
 from .annotations import annotations_of
 from .definitions import REDUCERS
@@ -25,6 +27,7 @@ Reducer = Callable[[Any], Any]
 BufferCallback = Callable[[pickle.PickleBuffer], Any]
 
 _PART_BYTES_MIN = 64 * 1024
+_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 custom_reducers: dict[type[Any], Reducer] = {}
 """Exact type -> reducer."""
@@ -100,7 +103,7 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
 
     def keep_name(code: CodeType) -> Any:
         make, parts = reduce_code(code)
-        return _rebuild_code, (make, parts, code.co_filename, *sources.publish(code))
+        return _rebuild_code, (make, parts, code.co_filename, *sources.publish(code), _PYTHON)
 
     class ByValuePickler(base):  # type: ignore[misc]
         """cloudpickle's Pickler with our table before its own."""
@@ -156,9 +159,22 @@ def twin_of(function: FunctionType) -> FunctionType:
 
 
 def _rebuild_code(
-    make: Callable[..., Any], parts: tuple[Any, ...], filename: str, source: bytes, is_main: bool
+    make: Callable[..., Any],
+    parts: tuple[Any, ...],
+    filename: str,
+    source: bytes,
+    is_main: bool,
+    python: str = _PYTHON,
 ) -> Any:
-    """Make a code object and give it its file's name: some cloudpickles replace it by another."""
+    """Make a code object and restore its file name, which some cloudpickles replace.
+
+    Pickles of zray 0.1.0 call this function without `python`.
+    """
+    if python != _PYTHON:  # Bytecode of another version crashes the interpreter, or worse.
+        raise SerializationError(
+            f"code from {filename} was pickled by Python {python}, and this process runs Python"
+            f" {_PYTHON}: use Python {python} here too"
+        )
     sources.bring(filename, source, is_main)
     return make(*parts).replace(co_filename=filename)
 

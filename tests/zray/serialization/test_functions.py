@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from zray.errors import SerializationError
-from zray.serialization import collector, functions
+from zray.serialization import collector, functions, reducers
 
 
 class Ref:
@@ -156,3 +156,11 @@ def test_code_keeps_the_name_of_its_file_whatever_cloudpickle_gives_it():
     loaded = functions.load(functions.export(outer)[1])
     assert loaded.__code__.co_filename == __file__
     assert loaded().__code__.co_filename == __file__, "a function within it has a code of its own"
+
+
+def test_bytecode_of_another_python_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(reducers, "_PYTHON", "3.99")
+        _identity, data, _refs = functions.export(lambda: 7)
+    with pytest.raises(SerializationError, match=r"pickled by Python 3\.99, and this process runs"):
+        functions.load(data)

@@ -117,3 +117,18 @@ def test_odd_and_missing_files_set_no_limit(tmp_path: Path) -> None:
     machine.write("proc/self/cgroup", "0::/mine\nrubbish")
     machine.write("sys/fs/cgroup/mine/memory.max", "many")
     assert MemoryRoom(tmp_path).shortage(1 << 60) == ""
+
+
+def test_reclaimable_kernel_memory_is_available(machine: Machine) -> None:
+    machine.write("proc/self/cgroup", "0::/job")
+    machine.group_v2("job", 1000 * MIB, used_mib=990)
+    machine.write("sys/fs/cgroup/job/memory.stat", f"slab_reclaimable {500 * MIB}")
+    assert machine.left_mib() == 510
+
+
+@pytest.mark.parametrize(("hard_limit", "left_mib"), [("max", 500), (300 * MIB, 200)])
+def test_the_throttling_limit_counts(machine: Machine, hard_limit: object, left_mib: int) -> None:
+    machine.write("proc/self/cgroup", "0::/job")
+    machine.group_v2("job", hard_limit, used_mib=100)
+    machine.write("sys/fs/cgroup/job/memory.high", 600 * MIB)
+    assert machine.left_mib() == left_mib
