@@ -23,8 +23,11 @@ def main() -> int:
         from .beginning import begin_alone
 
         return begin_alone(arguments.fd, arguments.dir)
+    from zray.host import log_stream
+
     from .zygote import serve
 
+    log_stream.install()
     return serve(arguments.fd, arguments.dir, arguments.begun_fd)
 
 

@@ -15,12 +15,11 @@ import signal
 import sys
 
 from zray import errors
-from zray.host import node_directory
+from zray.host import log_stream, node_directory
 from zray.host.freed_memory import keep_freed_memory
 from zray.host.node_threads import guard_threads
 
 from .next_life import begin, let_signals_in
-from .processes.log_stream import LogStream
 
 
 def main() -> int:
@@ -37,7 +36,7 @@ def main() -> int:
     parser.add_argument("--node", type=bytes.fromhex, default=b"")
     parser.add_argument("--begin", action="store_true")
     arguments = parser.parse_args()
-    sys.stdout, sys.stderr = LogStream(1), LogStream(2)
+    log_stream.install()
     guard_threads()
     keep_freed_memory()
     faulthandler.enable()

@@ -25,7 +25,8 @@ from zray.net.poller import new_poller
 from zray.net.wake import Wake
 from zray.protocol import frames, messages
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id
-from zray.protocol.limits import LINEAGE_BYTES_MAX
+from zray.protocol.limits import LINEAGE_BYTES_MAX, PROTOCOL_VERSION
+from zray.protocol.release import release_name
 from zray.protocol.roles import Role
 from zray.protocol.units import STORE
 from zray.store.segment import Segment, default_capacity_bytes
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
 
 _COLLECTION_EVERY = 20_000
 """Objects made and not dropped, between two looks at the youngest."""
-_NOTE = re.compile(r"\d{4}-\d\d-\d\dT")
+_OWN_LINE = re.compile(r"\S+ node [0-9a-f]+ (runs in|has ended)")
 
 
 def serve(
@@ -63,19 +64,19 @@ def serve(
         report = _write_report(node, settings)
     except (errors.ZrayError, OSError, ValueError) as error:
         text = f"{type(error).__name__}: {error}"
-        _note(f"the node did not start: {text}")
+        print(f"the node did not start: {text}")
         _tell(ready_fd, {"error": text})
         return 1, None
     for signum in ENDING_SIGNALS:
         signal.signal(signum, lambda number, _frame: _signalled(node, number))
     node.on_ready = lambda: _report_ready(node, report, ready_fd)
-    _note(f"node {node.process.hex()} runs in {directory}, pid {os.getpid()}")
+    print(f"node {node.process.hex()} runs in {directory}, pid {os.getpid()}")
     _collect_rarely()
     crashed = True
     try:
         node.run()
         crashed = False
-        _note(f"node {node.process.hex()} has ended: {node.loop.stopping}")
+        print(f"node {node.process.hex()} has ended: {node.loop.stopping}")
         if node.on_ready is not None:
             said = node_directory.last_words(directory) or _last_line(directory)
             why = f"the node ended before it was ready: {node.loop.stopping}{said}"
@@ -180,6 +181,8 @@ def _write_report(node: Node, settings: dict[str, Any]) -> dict[str, Any]:
         "started_at": node.started_at,
         "temporary": node.embedded or "parent" in settings,
         "role": node.role,
+        "release": release_name(),
+        "protocol": PROTOCOL_VERSION,
         "address": None if node.cluster is None else node.cluster.inbox.address,
     }
     with open(os.path.join(node.directory, "node.json"), "w") as file:
@@ -219,7 +222,7 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
     try:
         node_port.remember(node.directory, cluster.inbox.port)
     except OSError as error:
-        _note(f"started again, this node will have another port: {error}")
+        print(f"started again, this node will have another port: {error}")
     if node.role is Role.NODE:
         cluster.cluster_gcs.keeper = keeper = TablesKeeper(cluster)
         if settings.get("head") or keeper.is_wanted(default=bool(settings.get("voter"))):
@@ -296,14 +299,12 @@ def _tell(ready_fd: int, report: dict[str, Any]) -> bool:
 
 
 def _last_line(directory: str) -> str:
-    """Return the last line of the log that is no note of ours, as part of a reason."""
+    """Return the last line of the log other than the node's start and end, as part of a reason."""
     with open(os.path.join(directory, "node.log"), errors="replace") as log:
-        lines = [line for line in log.read()[-4000:].splitlines() if line and not _NOTE.match(line)]
+        lines = [
+            line for line in log.read()[-4000:].splitlines() if line and not _OWN_LINE.match(line)
+        ]
     return f", and its log has last: {lines[-1]}" if lines else ""
-
-
-def _note(text: str) -> None:
-    print(time.strftime("%Y-%m-%dT%H:%M:%S"), text, flush=True)
 
 
 def _signalled(node: Node, number: int) -> None:

@@ -284,7 +284,7 @@ class GcsServer:
     def _note(self, text: str) -> None:
         self._notes += 1
         if self._notes <= _NOTES_MAX:
-            note(text)
+            print(text)
 
     def close(self) -> None:
         """Close the link and the tables; what was answered is on disk."""
@@ -359,14 +359,14 @@ def serve(
     }
     _write_report(directory, report)
     _report(report, ready_fd)
-    note(f"the GCS serves {directory} at {link.endpoint}, pid {os.getpid()}")
+    print(f"the GCS serves {directory} at {link.endpoint}, pid {os.getpid()}")
     gc.freeze()  # Modules and what was loaded stay: no collection need look at them.
     try:
         server.run()
     except errors.GcsError as error:
-        note(f"the GCS has ended: {error}")
+        print(f"the GCS has ended: {error}")
         return 1
-    note(f"the GCS has ended: {server.stopping}")
+    print(f"the GCS has ended: {server.stopping}")
     return 0
 
 
@@ -387,17 +387,12 @@ def _write_report(directory: str, report: dict[str, Any]) -> None:
         fresh.write_text(json.dumps(report))
         fresh.replace(path)
     except OSError as error:  # A full disk does not keep it from serving what is there.
-        note(f"{path} can't be written: {error}")
+        print(f"{path} can't be written: {error}")
 
 
 def _report(report: dict[str, Any], ready_fd: int) -> None:
     try:
         os.write(ready_fd, json.dumps(report).encode() + b"\n")
     except BrokenPipeError:
-        note("nobody waits for the GCS's report")
+        print("nobody waits for the GCS's report")
     os.close(ready_fd)
-
-
-def note(text: str) -> None:
-    """Print a line for the log."""
-    print(time.strftime("%Y-%m-%dT%H:%M:%S"), text, flush=True)

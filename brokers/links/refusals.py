@@ -17,7 +17,7 @@ from zray.net.link_inbox import LinkInbox, Sender
 from zray.protocol import frames, link_messages, messages
 from zray.protocol.frames import other_version
 from zray.protocol.ids import NodeId, ProcessId
-from zray.protocol.limits import PROTOCOL_VERSION
+from zray.protocol.release import release_name
 from zray.protocol.roles import Role, may_claim
 
 from ..processes.loop import Loop
@@ -27,6 +27,7 @@ from .gateway_calls import GatewayCalls
 from .members import Members
 from .roles import refused_calls
 
+_MISMATCH = "it runs {there}, and this is {here}: install the same release on both"
 _TELL_S = 2.0
 _TELLING_MAX = 16
 """Peers that are being told; beyond them they find out by their own patience."""
@@ -116,15 +117,12 @@ class Refusals:
         if found is None or found[1] != link_messages.LINK_HELLO:
             return False
         version, _kind, details = found
+        ours, theirs = release_name(), release_name(version)
         if "refused" in details:
-            self.heard(details)
+            # The text of an older release does not name the releases.
+            self.heard({**details, "refused": _MISMATCH.format(there=theirs, here=ours)})
         else:
-            self._tell(
-                sender,
-                details,
-                f"it speaks version {PROTOCOL_VERSION} of the protocol, and this is version"
-                f" {version}: let both run the same release of zray",
-            )
+            self._tell(sender, details, _MISMATCH.format(there=ours, here=theirs))
         return True
 
     def heard(self, details: dict[str, Any]) -> None:

@@ -20,5 +20,4 @@ Map (P = pure machine, S = shell)
     repeated_lines.py P equal ones that follow each other are counted
     printed_lines.py S what workers print, on its way to drivers
     output.py       S  log files of a node that stays, bounded
-    log_stream.py   S  its standard output, whose disk may be full
 """

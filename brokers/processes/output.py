@@ -12,6 +12,7 @@ import os
 import shutil
 import time
 
+from zray.host.log_stream import TIME_FORMAT
 from zray.protocol.limits import LOG_BYTES_MAX
 
 _KEPT_BYTES = 64 * 1024
@@ -36,7 +37,7 @@ class OutputLog:
 
         A disk that is full costs the lines, not the node.
         """
-        stamp = time.strftime("%Y-%m-%dT%H:%M:%S")
+        stamp = time.strftime(TIME_FORMAT)
         text = "".join(f"{stamp} ({label}) {line}\n" for label, _is_stderr, line in lines)
         try:
             self._file.write(text.encode(errors="replace"))

@@ -407,7 +407,9 @@ def test_another_version(place: Place, cluster: Cluster) -> None:
     )
     _out, err = child.communicate(timeout=40)
     assert "NodeStartError" in err
-    assert f"speaks version {PROTOCOL_VERSION} of the protocol, and this is version 99" in err
+    release = f"zray {zray.__version__}"
+    assert f"it runs another release of zray (protocol {PROTOCOL_VERSION})" in err
+    assert f"this is {release} (protocol 99)" in err
     assert "same release" in err
 
 

@@ -138,8 +138,8 @@ class Client(Sender):
         reply = self.lifeline.receive()
         if reply is None:
             raise errors.NodeStartError(
-                "the node closed the connection at HELLO: another user's"
-                " process, another version, or it is shutting down"
+                "the node closed the connection at HELLO: it belongs to another user, or it is"
+                " shutting down"
             )
         welcome = frames.unpack(reply)
         if welcome[1] != messages.WELCOME:

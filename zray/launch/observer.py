@@ -13,7 +13,7 @@ import time
 from typing import Any, Self
 
 from zray import errors
-from zray.host.node_directory import holder_pid, new_process
+from zray.host.node_directory import holder_pid, new_process, refuse_other_release
 from zray.net import channel
 from zray.protocol import frames, messages
 
@@ -32,6 +32,7 @@ class Observer:
 
     def __init__(self, directory: str) -> None:
         self.directory = directory
+        refuse_other_release(directory)
         deadline = time.monotonic() + _NEXT_LIFE_S
         while True:
             try:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import ipaddress
+import logging
 import os
 import secrets
 import socket
@@ -101,8 +102,10 @@ def _config(app: Any, certificate: str | None, key: str | None) -> uvicorn.Confi
     """
     if key and not certificate:
         raise errors.OptionError("--key is that of a --certificate: give both", option="key")
+    logging.basicConfig(format="%(asctime)s %(message)s")
     config = uvicorn.Config(
         app,
+        log_config=None,  # uvicorn's own format has no timestamp.
         log_level="warning",
         access_log=False,
         server_header=False,

@@ -1,15 +1,21 @@
-"""The log of a node whose disk is full: lines are lost, and counted; nothing is raised."""
+"""The log of a node has a timestamp on each line, and survives a full disk."""
 
 from __future__ import annotations
 
 import os
+import re
 import sys
 import traceback
 from pathlib import Path
 
 import pytest
 
-from zray.brokers.processes.log_stream import LogStream
+from zray.host.log_stream import LogStream
+
+
+def without_timestamps(text):
+    pattern = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d (.*)"
+    return [re.fullmatch(pattern, line)[1] for line in text.splitlines()]
 
 
 def test_what_a_full_disk_does_not_take_is_lost_and_told_of_when_there_is_room(
@@ -29,8 +35,8 @@ def test_what_a_full_disk_does_not_take_is_lost_and_told_of_when_there_is_room(
     room = os.open(log, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     os.dup2(room, descriptor)
     print("room \udcff", file=stream, flush=True)
-    text = log.read_text()
-    assert text == f"({lost} pieces of this log are lost: it could not be written)\nroom \\udcff\n"
+    notice = f"({lost} lines of this log are lost: it could not be written)"
+    assert without_timestamps(log.read_text()) == [notice, "room \\udcff"]
     assert stream.lost == 0
     os.close(room)
     os.close(descriptor)
@@ -40,8 +46,9 @@ def test_it_can_stand_in_for_a_standard_stream(monkeypatch: pytest.MonkeyPatch) 
     reader, writer = os.pipe()
     monkeypatch.setattr(sys, "stdout", LogStream(writer))
     print("one", 2, sep="\n", flush=True)
+    print("three", end="")
     sys.stdout.flush()
     assert sys.stdout.fileno() == writer
     os.close(writer)
     with open(reader, encoding="utf-8") as found:
-        assert found.read() == "one\n2\n"
+        assert without_timestamps(found.read()) == ["one", "2", "three"]

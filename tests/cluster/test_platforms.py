@@ -1,0 +1,130 @@
+"""Unusual installations and kernels, and errors of zray's own between two tasks."""
+
+import json
+import os
+import pathlib
+import shutil
+
+import numpy
+import pytest
+
+import zray
+
+
+def run(place, program, *, startup="", path=()):
+    """Run a program with a node of its own; `startup` runs first in each of their processes."""
+    folder = place.program(startup, "sitecustomize.py", "site").parent
+    search_path = os.pathsep.join(map(str, [folder, *path]))
+    child = place.launch(program, embedded=True, env={"PYTHONPATH": search_path})
+    out, err = child.communicate(timeout=50)
+    assert child.returncode == 0, out + err
+    return out
+
+
+BLAS_THREADS = """
+import ctypes, glob, os, shutil, sys
+for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
+    os.environ.pop(name, None)
+import numpy, zray
+
+(path,) = glob.glob(os.path.dirname(numpy.__file__) + ".libs/*openblas*")
+assert "my project" in path
+
+@zray.remote(num_cpus=2, max_retries=0)
+def threads():
+    library = ctypes.CDLL(os.path.basename(path), os.RTLD_NOLOAD)
+    return library.scipy_openblas_get_num_threads64_()
+
+zray.init(num_cpus=2)
+zray.get(zray.remote(lambda: 0).remote())
+if {upgraded}:
+    shutil.copy(path, path + ".new")
+    os.replace(path + ".new", path)
+print(zray.get(threads.remote(), timeout=30))
+"""
+
+
+@pytest.mark.parametrize("upgraded", [False, True], ids=["in-place", "replaced-while-loaded"])
+def test_numpy_in_a_folder_with_a_space_gets_its_threads(place, upgraded):
+    installed, folder = pathlib.Path(numpy.__file__).parent, place.folder / "my project"
+    if not list(installed.parent.glob("numpy.libs/libscipy_openblas64*")):
+        pytest.skip("this numpy does not bundle OpenBLAS")
+    for source in (installed, installed.with_name("numpy.libs")):
+        shutil.copytree(source, folder / source.name, ignore=shutil.ignore_patterns("tests"))
+    assert run(place, BLAS_THREADS.format(upgraded=upgraded), path=[folder]) == "2\n"
+
+
+NO_SUBREAPER = """
+import ctypes, errno
+def prctl(*_arguments):
+    ctypes.set_errno(errno.EINVAL)
+    return -1
+ctypes.CDLL.prctl = staticmethod(prctl)
+"""
+PRINT_LOG = """
+import zray
+node = zray.init(num_cpus=1)
+print(zray.get(zray.remote(lambda: "ran").remote(), timeout=30))
+print(open(node.address + "/node.log").read())
+"""
+
+
+def test_tasks_run_without_subreapers_and_the_log_says_what_that_costs(place):
+    out = run(place, PRINT_LOG, startup=NO_SUBREAPER)
+    assert out.startswith("ran\n")
+    assert "this kernel has no child subreapers" in out
+
+
+BREAK_WORKERS = """
+import sys
+if "zygote" in sys.orig_argv:
+    from zray.actors import math_threads, task_runner
+
+    def broken(*_arguments):
+        raise OSError("broken between tasks")
+
+    {method} = broken
+"""
+PRINT_ERRORS = """
+import zray
+zray.init(num_cpus=1)
+refs = [zray.remote(max_retries=retries)(lambda: 0).remote() for retries in (0, 1)]
+for ref in refs:
+    try:
+        zray.get(ref, timeout=40)
+    except Exception as error:
+        assert "broken between tasks" in str(error), error
+        print(isinstance(error, {kind}))
+"""
+
+
+@pytest.mark.parametrize(
+    ("method", "kind"),
+    [
+        ("math_threads.MathThreads.follow", "OSError"),
+        ("task_runner.TaskRunner.run", "zray.exceptions.WorkerCrashedError"),
+    ],
+)
+def test_an_error_between_two_tasks_fails_a_task_with_that_error(place, method, kind):
+    out = run(place, PRINT_ERRORS.format(kind=kind), startup=BREAK_WORKERS.format(method=method))
+    assert out == "True\nTrue\n"
+
+
+def test_a_node_of_the_previous_release_is_named_and_can_be_stopped(place):
+    other_protocol = "import zray.protocol.limits as limits; limits.PROTOCOL_VERSION = 2"
+    site = place.program(other_protocol, "sitecustomize.py", "site").parent
+    node = ["--dir", str(place.node)]
+    started = place.run("start", *node, "--num-cpus", "1", env={"PYTHONPATH": str(site)})
+    assert started.returncode == 0, started.stderr
+    report = json.loads((place.node / "node.json").read_text())
+    del report["release"], report["protocol"]  # Release 0.1.0 wrote neither.
+    (place.node / "node.json").write_text(json.dumps(report))
+
+    mismatch = f"runs zray 0.1.0, and this is zray {zray.__version__}"
+    assert mismatch in place.run("status", *node).stderr
+    with pytest.raises(zray.exceptions.NodeStartError, match=mismatch):
+        zray.init(address=str(place.node))
+
+    assert place.run("stop", *node).returncode == 0
+    assert not place.processes()
+    assert "has ended: signal SIGTERM" in (place.node / "node.log").read_text()
