@@ -15,7 +15,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -107,6 +107,7 @@ class ActorRunner:
         if endpoint:
             workplace.runtime.peers.connect(owner, endpoint)
         instance = Instance(start)
+        workplace.runtime.check_wait = self._refuse_self_wait
         self.holds_cpu = bool(start.details["resources"].get("CPU"))
         workplace.runtime.captured_group = captured(instance.place.group)
         began = _now()
@@ -128,7 +129,7 @@ class ActorRunner:
             return
         self._unborn[start.actor, start.incarnation] = None
         born = partial(self._born, instance, start, began)
-        self.loop.begin_life(instance.birth, instance.running, born)
+        self.loop.start_hook(instance.birth, instance.running, born)
 
     def _born(
         self, instance: Instance, start: ActorStart, began: float, raised: BaseException | None
@@ -179,6 +180,29 @@ class ActorRunner:
         if exits is not None:
             self._exit(instance, f"{instance.class_name}.__init__", exits)
 
+    def _refuse_self_wait(self, keys: Sequence[int | bytes], timeout_s: float | None) -> None:
+        """Raise if a method waits for a call to its own actor, which is queued behind it."""
+        running = context.main
+        if running is None or not running.place.is_serial:
+            return
+        routes = self.workplace.runtime.session.actors.by_number
+        for key in keys:
+            route = routes.get(key) if type(key) is int else None
+            if route is None or route.actor != running.place.actor_id:
+                continue
+            if threading.get_ident() != self.workplace.main_thread:
+                return  # The actor goes on while a thread of its own waits.
+            if key not in (running.children or ()):
+                continue  # An earlier method made this call, and its reply may be on the way.
+            text = (
+                f"deadlock: {running.name} waits for a call to its own actor, which cannot start"
+                " before this method returns. Call the method on self, return the ObjectRef, or"
+                " make the actor async"
+            )
+            if timeout_s is None:
+                raise errors.DeadlockError(text)
+            raise errors.GetTimeoutError(text, timeout_s=timeout_s)
+
     def _choose_executor(self, instance: Instance) -> None:
         details = instance.details
         if details["async"]:
@@ -190,6 +214,8 @@ class ActorRunner:
             instance.executor = self.loop
         elif details["concurrency"] > 1 or details["groups"]:
             instance.executor = self.threads
+        else:
+            instance.place.is_serial = True
 
     def _make_group_loop(self) -> EventLoop:
         loop = EventLoop(self.calls, self.call_ended, self.ended_by)
@@ -630,11 +656,16 @@ class ActorRunner:
             return
         self._drop(instance, cause)
         workplace = self.workplace
-        if workplace.shared:
-            with self._on_floor(instance):
-                self._shut_down(instance)
+
+        def report() -> None:
             workplace.runtime.flush()
             workplace.runtime.call(messages.ACTOR_EXIT, instance.actor, cause)
+
+        if workplace.shared:
+            with self._on_floor(instance):
+                loop = self._shut_down(instance, then=report)
+            if loop is None:
+                report()
             if not instance.busy:
                 self._close_journal(instance)
         else:
@@ -647,33 +678,60 @@ class ActorRunner:
             for place in instance.places.values():
                 self._notes.close(place)
 
-    def _shut_down(self, instance: Instance) -> None:
-        """Give the instance its last moment: __ray_shutdown__, then __del__."""
-        if isinstance(instance.executor, GroupLoops):
-            instance.executor.close()
-        elif instance.executor is self.threads:
-            self.threads.abandon(instance)
+    def _shut_down(
+        self, instance: Instance, then: Callable[[], None] | None = None
+    ) -> EventLoop | None:
+        """Run __ray_shutdown__, then drop the instance so that its __del__ runs.
+
+        An async hook is only started, on the actor's own loop. This method then returns that loop,
+        which calls `then` after the hook.
+        """
+        executor = instance.executor
         running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.place)
         value, instance.value = instance.value, None
         instance.methods.clear()  # They hold the instance.
-        hook = getattr(value, "__ray_shutdown__", None)
+        hook: Any = getattr(value, "__ray_shutdown__", None)
+
+        def stop_executor() -> None:
+            if isinstance(executor, GroupLoops):
+                executor.close()
+            elif executor is self.threads:
+                self.threads.abandon(instance)
+
+        def ended(error: BaseException | None) -> None:
+            if error is not None:
+                self.workplace.tell_failure(running.name, error)
+            stop_executor()
+            if then is not None:
+                then()
+
+        if isinstance(executor, EventLoop | GroupLoops) and inspect.iscoroutinefunction(hook):
+            loop = executor.default if isinstance(executor, GroupLoops) else executor
+            loop.start_hook(_await_hook(hook), running, ended)
+            return loop
+        stop_executor()
         with self.calls.entered(running):
             try:
-                if hook is not None:
-                    hook()
+                if hook is not None and inspect.iscoroutine(result := hook()):
+                    asyncio.run(result)
                 del hook, value
             except BaseException as error:
                 self.workplace.tell_failure(running.name, error)
+        return None
 
     def close(self) -> None:
         """The worker ends in good order: the actor's last moment, then word to the node."""
         instances = list(self.instances.values())
         for instance in instances:
-            if instance.error is None:
-                self._shut_down(instance)
+            if instance.error is None and (loop := self._shut_down(instance)) is not None:
+                loop.wait_for_hooks()
         self.workplace.run_exit_functions()
         for instance in instances:
             if instance.ended:
                 self.workplace.runtime.call(
                     messages.ACTOR_EXIT, instance.actor, self.lives.cause(instance.actor)
                 )
+
+
+async def _await_hook(hook: Callable[[], Awaitable[object]]) -> None:
+    await hook()

@@ -78,8 +78,8 @@ class EventLoop:
         """Groups whose next call was not begun because of callers who do not read."""
         self._running: dict[tuple[bytes, int], tuple[asyncio.Task[None], Execution]] = {}
         self._waiting: dict[tuple[bytes, int], ActorCall] = {}
-        self._births: list[concurrent.futures.Future[None]] = []
-        """Of actors with an async __init__: the loop itself would forget what nobody holds."""
+        self._hooks: set[concurrent.futures.Future[None]] = set()
+        """Running hooks: the loop itself keeps only weak references to its tasks."""
 
     # -- in the main thread ------------------------------------------------------------------------
 
@@ -105,7 +105,8 @@ class EventLoop:
         finally:
             runtime.inbox_loop = None
             self.loop.remove_reader(runtime.inbox.descriptor)
-            self._close()
+            self._cancel_tasks()  # The loop stays open for an async __ray_shutdown__.
+            self.in_main_thread = False
 
     def _is_mine(self) -> bool:
         """Whether the caller is on this loop: what it has to send leaves with the others' soon."""
@@ -168,7 +169,9 @@ class EventLoop:
                 break
             except (SystemExit, KeyboardInterrupt) as end:
                 self._ended_by(end)
-        self._close()
+        self._cancel_tasks()
+        asyncio.set_event_loop(None)
+        self.loop.close()
 
     def stop(self) -> None:
         """End the loop of a thread of ours when what runs lets it (any thread)."""
@@ -203,34 +206,44 @@ class EventLoop:
         self.loop.call_soon_threadsafe(run)
         done.result()
 
-    def begin_life(
+    def start_hook(
         self,
-        birth: Coroutine[Any, Any, None],
+        hook: Coroutine[Any, Any, None],
         execution: Execution,
-        born: Callable[[BaseException | None], None],
+        ended: Callable[[BaseException | None], None],
     ) -> None:
-        """Run an async __init__ (any thread).
+        """Start an async __init__ or __ray_shutdown__ (any thread).
 
         Args:
-            birth: what it has returned.
-            execution: what runs, for who asks.
-            born: called with what it has raised when it has ended, on the loop.
+            hook: the coroutine.
+            execution: its context.
+            ended: called on the loop, with the exception of the hook or None.
         """
 
         async def run() -> None:
             context.local.set(execution)
             raised: BaseException | None = None
             try:
-                await birth
+                await hook
             except BaseException as error:
                 raised = error
-            born(raised)
+            ended(raised)
             if self.in_main_thread:
                 self.kick()  # Calls that came before are in the queue.
             else:
                 self._workplace.wake_main()
 
-        self._births.append(asyncio.run_coroutine_threadsafe(run(), self.loop))
+        future = asyncio.run_coroutine_threadsafe(run(), self.loop)
+        self._hooks.add(future)
+        future.add_done_callback(self._hooks.discard)
+
+    def wait_for_hooks(self) -> None:
+        """Block until the started hooks have ended. Called in the main thread at worker exit."""
+        for future in list(self._hooks):
+            if self._thread is None:
+                self.loop.run_until_complete(asyncio.wrap_future(future, loop=self.loop))
+            elif not self.is_given:
+                concurrent.futures.wait([future])
 
     # -- calls -----------------------------------------------------------------------------------
 
@@ -448,8 +461,8 @@ class EventLoop:
             if execution.place is instance.place:
                 self.loop.call_soon_threadsafe(task.cancel)
 
-    def _close(self) -> None:
-        """Cancel what is left, so that its finally clauses run, and close the loop."""
+    def _cancel_tasks(self) -> None:
+        """Cancel the remaining tasks, so that their finally clauses run."""
         left = asyncio.all_tasks(self.loop)
         for task in left:
             task.cancel()
@@ -457,5 +470,3 @@ class EventLoop:
             self.loop.run_until_complete(asyncio.wait(left, timeout=1.0))
         self.loop.run_until_complete(self.loop.shutdown_asyncgens())
         self._workplace.runtime.flush()
-        asyncio.set_event_loop(None)
-        self.loop.close()

@@ -45,9 +45,14 @@ class GroupLoops:
             self._loops = {**self._loops, group: loop}  # Others may be reading.
         return loop
 
+    @property
+    def default(self) -> EventLoop:
+        """The loop of the default group."""
+        return self._loop_of("")
+
     def run_inside(self, function: Callable[[], None]) -> None:
         """Run a function on the loop of the default group and wait for it."""
-        self._loop_of("").run_inside(function)
+        self.default.run_inside(function)
 
     def submit(self, instance: Instance, call: ActorCall) -> None:
         """Take a call; it begins when its group has room."""

@@ -17,6 +17,7 @@ What    ZrayError
         │   ├── NotInitializedError     zray.init has not been called
         │   ├── ReentrantWaitError      a finalizer waits for what it has interrupted
         │   ├── LoopWaitError           a callback waits for what its own loop has to bring
+        │   ├── DeadlockError           an actor waits for a call to itself
         │   ├── NameTakenError          also a ValueError: an actor of that name lives
         │   └── ActorNotFoundError      also a ValueError: no actor of that name lives
         ├── ClusterError                the machines failed; see `retryable`
@@ -323,6 +324,14 @@ class LoopWaitError(UserError):
     Who acts: the author of the callback or method. What to do: `await` the ref, or take its value
     in a callback of ref.add_done_callback(); a wait there would stop the loop, which has to bring
     what is awaited.
+    """
+
+
+class DeadlockError(UserError):
+    """A method waits for a call to its own actor, which runs one call at a time.
+
+    Who acts: the author of the method. What to do: call the method on `self`, return the ObjectRef
+    without waiting, or make the actor async.
     """
 
 

@@ -11,7 +11,9 @@ import asyncio
 import concurrent.futures
 import contextlib
 import contextvars
+import numbers
 import threading
+import warnings
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
 from itertools import accumulate
@@ -100,6 +102,14 @@ class ObjectRef(Generic[T_co]):
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ObjectRef) and other.id == self.id
 
+    def __bool__(self) -> bool:
+        # An error would break programs that keep either a ref or None in a variable.
+        warnings.warn(
+            "an ObjectRef is always true: test zray.get(ref) for its value, or `ref is not None`",
+            stacklevel=2,
+        )
+        return True
+
     def __reduce__(self) -> tuple[Any, ...]:
         self.escape()
         return restore, (self.id,)
@@ -173,8 +183,13 @@ class ObjectRef(Generic[T_co]):
         driving = self.client.loop
         if driving is not None and driving.is_for(asyncio._get_running_loop()):
             loop: CallsBack = driving
+        elif (running := asyncio._get_running_loop()) is not None:
+            loop = running
         else:
-            loop = asyncio.get_running_loop()
+            raise RuntimeError(
+                "ref.add_done_callback() needs a running asyncio loop or zray.embed(). In a plain"
+                " script, use ref.future().add_done_callback(callback)"
+            )
         if self.client.when_ready(self.key, _DoneCallback(self, callback, loop, context)):
             loop.call_soon(callback, self, context=context)
 
@@ -198,6 +213,20 @@ class ObjectRef(Generic[T_co]):
     def future(self) -> concurrent.futures.Future[T_co]:
         """Return a concurrent.futures.Future that gets the value or error."""
         return future_of(self)
+
+
+def _refuse_operator(_ref: ObjectRef[Any], other: object) -> Any:
+    if not isinstance(other, numbers.Number | str | bytes | ObjectRef):
+        return NotImplemented  # The other operand may know what to do with a ref.
+    raise TypeError("an ObjectRef is not its value: call zray.get(ref) first, or `await ref`")
+
+
+# The operators are added here so that type checkers go on rejecting them.
+for _name in ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow"):
+    setattr(ObjectRef, f"__{_name}__", _refuse_operator)
+    setattr(ObjectRef, f"__r{_name}__", _refuse_operator)
+for _name in ("lt", "le", "gt", "ge"):
+    setattr(ObjectRef, f"__{_name}__", _refuse_operator)
 
 
 class _DoneCallback:

@@ -23,6 +23,7 @@ class Place:
         "gpus",
         "group",
         "incarnation",
+        "is_serial",
         "methods",
         "pending_calls_max",
         "printed_name",
@@ -42,6 +43,8 @@ class Place:
         self.printed_name = ""
         """What lines of an actor begin with, at the driver: its class, or what its repr() is."""
         self.incarnation = 0
+        self.is_serial = False
+        """Whether it is an actor that runs one call at a time."""
         self.methods: Mapping[str, Sequence[Any]] = {}
         self.pending_calls_max = -1
 

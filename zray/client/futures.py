@@ -137,7 +137,7 @@ class LoopFuture(RefFuture[T]):
             ref.client.await_keys([ref.key], left_s)
         except errors.GetTimeoutError:
             return 0.0
-        except errors.LoopWaitError:
+        except (errors.LoopWaitError, errors.DeadlockError):
             raise
         except errors.ZrayError:
             self.settle_once()  # The session has ended: that is the outcome.

@@ -91,6 +91,8 @@ class Gets(Client):
         self.on_awaited: Callable[[], None] | None = None
         self.on_resumed: Callable[[], None] | None = None
         """In a worker: somebody awaits an outcome without a thread in get(), or goes on."""
+        self.check_wait: Callable[[Sequence[Key], float | None], None] | None = None
+        """In an actor: raises if a wait for these keys, with this timeout, is a deadlock."""
 
     def is_ready(self, key: Key) -> bool:
         """Return whether an outcome (value or error) is here."""
@@ -110,6 +112,8 @@ class Gets(Client):
         try:
             found = self.results.get(key)
             if found is None and type(key) is int and key not in self.session.references.adopted:
+                if self.check_wait is not None:
+                    self.check_wait((key,), timeout_s)
                 # Only the outcome itself changes this condition, so C code can watch for it.
                 came = partial(self.results.__contains__, key)
                 deadline = timeout_s and time.monotonic() + timeout_s
@@ -329,6 +333,8 @@ class Gets(Client):
     ) -> None:
         """Wait until every key has an outcome, or the alarm has rung; raises GetTimeoutError."""
         results = self.results
+        if self.check_wait is not None:
+            self.check_wait(keys, timeout_s)
         self.locate(keys, purpose)
         position = 0
         count = len(keys)

@@ -26,6 +26,8 @@ _MEMBERS_MAX = 1_000_000
 _TOGETHER = 256
 """Members of one container that are tried at once: a long list need not be pickled one by one."""
 _CULPRITS_MAX = 3
+_OPAQUE = ("zray.refs", "zray.client.", "zray.session.", "zray.embedding.")
+"""Modules whose objects are named as a whole: their inner parts mean nothing to a user."""
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -85,7 +87,7 @@ def _failures(obj: Any, name: str, depth: int) -> list[Failure]:
 
 def _descend(obj: Any, name: str, depth: int, seen: set[int]) -> list[Failure]:
     """Return the innermost failures among the members of `obj`, which is known to fail."""
-    if depth <= 0:
+    if depth <= 0 or type(obj).__module__.startswith(_OPAQUE):
         return []
     failures: list[Failure] = []
     for suffix, member in _suspects(obj):

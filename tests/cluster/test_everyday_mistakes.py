@@ -1,0 +1,126 @@
+"""Common mistakes with refs and handles get an error that says what to do."""
+
+import asyncio
+import operator
+import threading
+from unittest import mock
+
+import pytest
+
+import zray
+from tests.waiting import wait_until
+from zray import exceptions
+
+pytestmark = pytest.mark.usefixtures("node")
+
+
+def actor_class(**options):
+    class Gate:
+        limit = 1
+
+        def current(self):
+            return self.limit
+
+        def ask_self(self, how):
+            ref = zray.get_runtime_context().current_actor.current.remote()
+            if how == "later":
+                self.ref = ref
+            elif how == "thread":
+                self.thread = threading.Thread(target=lambda: setattr(self, "got", zray.get(ref)))
+                self.thread.start()
+            else:
+                return how(ref)
+
+        def collect(self):
+            return zray.get(self.ref)
+
+        def got_by_thread(self):
+            return getattr(self, "got", None)
+
+    return zray.remote(Gate).options(**options)
+
+
+@pytest.mark.parametrize("isolation", ["process", "shared"])
+def test_an_actor_that_waits_for_its_own_call_gets_an_error(isolation):
+    gate = actor_class(isolation=isolation).remote()
+    for wait in (zray.get, lambda ref: zray.get([ref])):
+        with pytest.raises(exceptions.DeadlockError, match=r"Gate\.ask_self waits for a call"):
+            zray.get(gate.ask_self.remote(wait), timeout=30)
+    with pytest.raises(TimeoutError, match="deadlock"):
+        zray.get(gate.ask_self.remote(lambda ref: zray.get(ref, timeout=1000)), timeout=30)
+
+
+def test_a_wait_for_an_own_call_that_can_end_is_allowed():
+    assert zray.get(actor_class(max_concurrency=2).remote().ask_self.remote(zray.get)) == 1
+    gate = actor_class().remote()
+    zray.get(gate.ask_self.remote("thread"))
+    wait_until(lambda: zray.get(gate.got_by_thread.remote()) == 1)
+
+
+def test_attributes_of_an_actor_cannot_be_set_or_read_through_its_handle():
+    gate = actor_class().remote()
+    with pytest.raises(AttributeError, match="would not reach the actor"):
+        gate.limit = 5
+    with pytest.raises(AttributeError, match=r"no method 'limit'.*cannot read attributes"):
+        gate.limit
+    with pytest.raises(AttributeError, match="did you mean 'current'"):
+        gate.curent
+    gate._tag = "of a library"
+    with mock.patch.object(gate, "current", "a mock"):
+        assert gate.current == "a mock"
+    assert zray.get(gate.current.remote()) == 1
+
+
+def test_a_ref_in_the_place_of_its_value_names_get():
+    ref = zray.put(0)
+    for operation in (operator.add, operator.truediv, operator.lt):
+        for operands in ((ref, 1), (1.5, ref), (ref, ref)):
+            with pytest.raises(TypeError, match=r"zray\.get\(ref\)"):
+                operation(*operands)
+    with pytest.warns(UserWarning, match=r"always true.*zray\.get\(ref\)"):
+        assert ref
+
+    class Lazy:
+        def __radd__(self, other):
+            return other
+
+    assert ref + Lazy() is ref
+
+
+def test_a_done_callback_outside_of_a_loop_names_the_alternatives():
+    with pytest.raises(RuntimeError, match=r"zray\.embed\(\).*ref\.future\(\)"):
+        zray.put(0).add_done_callback(print)
+
+
+def test_a_generator_among_the_arguments_is_named_without_its_inner_parts():
+    stream = zray.remote(lambda: (yield)).remote()
+    with pytest.raises(exceptions.SerializationError, match=r"at fault: args\[0\]\['a'\]\. Leave"):
+        zray.remote(lambda _value: None).remote({"a": stream})
+
+
+@pytest.mark.parametrize("how", ["exit", "drop"])
+@pytest.mark.parametrize(
+    "options", [{}, {"isolation": "shared"}, {"concurrency_groups": {"io": 1}}], ids=str
+)
+def test_an_async_shutdown_hook_runs_on_the_loop_of_its_actor(tmp_path, options, how):
+    class Service:
+        async def open(self):
+            self.loop = asyncio.get_running_loop()
+
+        async def exit(self):
+            zray.actor.exit_actor()
+
+        async def __ray_shutdown__(self):
+            await asyncio.sleep(0.05)
+            value = await zray.remote(num_cpus=0)(lambda: 7).remote()
+            (tmp_path / "draft").write_text(f"{value} {asyncio.get_running_loop() is self.loop}")
+            (tmp_path / "draft").rename(tmp_path / "closed")
+
+    service = zray.remote(**options)(Service).remote() if options else zray.remote(Service).remote()
+    zray.get(service.open.remote())
+    if how == "exit":
+        service.exit.remote()
+    else:
+        del service
+    wait_until(lambda: zray.get(zray.put(1)) and (tmp_path / "closed").exists())
+    assert (tmp_path / "closed").read_text() == "7 True"
