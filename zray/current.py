@@ -109,12 +109,14 @@ def connect(
     from zray.client.runtime import Runtime as Runtime_
     from zray.host.node_directory import new_process, report
     from zray.host.node_names import shown
+    from zray.host.node_release import refuse_other_release
     from zray.launch.surroundings import require_gil
     from zray.protocol.limits import HELLO_BYTES_MAX
     from zray.protocol.sizes import check_size
     from zray.serialization import import_folders
 
     require_gil()
+    refuse_other_release(directory)
     process = new_process(directory)
     if report(directory).get("role") == "gateway":
         from zray.client.gateway import GatewayRuntime as Runtime_

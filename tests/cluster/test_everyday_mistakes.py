@@ -111,7 +111,6 @@ def test_an_async_shutdown_hook_runs_on_the_loop_of_its_actor(tmp_path, options,
             zray.actor.exit_actor()
 
         async def __ray_shutdown__(self):
-            await asyncio.sleep(0.05)
             value = await zray.remote(num_cpus=0)(lambda: 7).remote()
             (tmp_path / "draft").write_text(f"{value} {asyncio.get_running_loop() is self.loop}")
             (tmp_path / "draft").rename(tmp_path / "closed")

@@ -5,6 +5,8 @@ Never   talks to a node.
 
     detect.py          CPUs, memory and GPUs, as far as this process may use them
     node_directory.py  whose a node's directory is, who runs in it, what the dead have left there
+    node_release.py    whether a running node is of an incompatible release
+    log_stream.py      timestamped lines in node.log
     node_port.py       at which port other nodes reach the one in a directory
     node_names.py      names of files as text, and folders that sockets fit into
     known_voters.py    where a cluster's GCS may be, when a node that somebody names is gone

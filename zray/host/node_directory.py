@@ -17,8 +17,7 @@ from typing import Any
 from zray import errors
 from zray.host.node_names import LONGEST_SOCKET_BYTES, fits_sockets, is_text, temporary_folders
 from zray.protocol.ids import NODE_PREFIX_BYTES, guest_id
-from zray.protocol.limits import IPC_PATH_BYTES_MAX, PROTOCOL_VERSION
-from zray.protocol.release import release_name
+from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
 _LOCK = "node.lock"
 
@@ -43,32 +42,11 @@ def report(directory: str) -> dict[str, Any]:
     return found
 
 
-def other_release(directory: str) -> str | None:
-    """Return the release of the node in `directory`, if it runs and this release cannot use it."""
-    try:
-        found = report(directory)
-    except errors.NodeStartError:
-        return None
-    if found.get("protocol") == PROTOCOL_VERSION or holder_pid(directory) is None:
-        return None
-    return str(found.get("release", "zray 0.1.0"))  # That release wrote neither field.
-
-
-def refuse_other_release(directory: str) -> None:
-    """Raise NodeStartError if the node in `directory` runs an incompatible release."""
-    if release := other_release(directory):
-        raise errors.NodeStartError(
-            f"the node in {directory} runs {release}, and this is {release_name()}. Stop it with"
-            f" `zray-node stop --dir {directory}` and start it again, or use its release here"
-        )
-
-
 def new_process(directory: str) -> bytes:
     """Return an id for a process that is to connect to the node in ``directory``.
 
-    Raises NodeStartError if no node has started there, or the node runs an incompatible release.
+    Raises NodeStartError where no node has told of itself there.
     """
-    refuse_other_release(directory)
     node = bytes.fromhex(report(directory)["node"])
     return guest_id(node, os.urandom(NODE_PREFIX_BYTES))
 

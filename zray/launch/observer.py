@@ -13,7 +13,8 @@ import time
 from typing import Any, Self
 
 from zray import errors
-from zray.host.node_directory import holder_pid, new_process, refuse_other_release
+from zray.host.node_directory import holder_pid, new_process
+from zray.host.node_release import refuse_other_release
 from zray.net import channel
 from zray.protocol import frames, messages
 
