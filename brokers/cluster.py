@@ -447,6 +447,7 @@ class Cluster:
         identity, address = details["node"], details["address"]
         if identity == self.node.process:
             self.stop_dialling(details["to"])
+            self.refusals.silent.discard(details["to"])
             return
         incarnation = details["incarnation"]
         if identity != sender.peer:

@@ -74,6 +74,8 @@ class ClusterGcs:
         self._followers: list[str] = []
         """Where nodes are that have the tables and no vote."""
         self._lists_at = 0.0
+        self._awaited = ""
+        """The last log line about the voters that this node waits for."""
         self.voters = VoterQuestions(
             partial(self._ask, timeout_s=_PEOPLE_S), self._address_of, self._tell
         )
@@ -231,6 +233,10 @@ class ClusterGcs:
             linked = {each.address for each in self._cluster.members.values()}
             can_write = self.whereabouts.spare(linked) >= 0
             gcs.session.trouble = "" if can_write else self.whereabouts.missing(linked)
+            awaited = "" if gcs.is_joined else self.whereabouts.awaited(linked)
+            if awaited not in ("", self._awaited):
+                print(awaited, flush=True)
+            self._awaited = awaited
         if self._cluster.gcs_relay is not None:
             self._cluster.gcs_relay.process.has_others = len(self.whereabouts.voters) > 1
         self._list_followers()
@@ -326,7 +332,7 @@ class ClusterGcs:
         settings = node.settings["cluster"]
         if settings.get("leases"):
             fields = (settings["leases"], bool(settings.get("head")))
-            session.ask(Command("LEASE_SETTINGS", fields), checked)
+            session.ask(Command("LEASE_SETTINGS", fields), checked, timeout_s=float("inf"))
         session.join(
             node.process,
             answered,

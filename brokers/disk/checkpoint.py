@@ -97,6 +97,8 @@ class Checkpoint:
             os.close(descriptor)
         fresh.replace(self._path / _COPY)
         sync_folder(self._path)
+        if self._kept is None:  # The directory itself may be new.
+            sync_folder(self._path.parent)
         before, self._kept, self._next = self._kept, self._next, None
         if before is not None:
             before.abort()

@@ -21,6 +21,7 @@ import lmdb
 
 from zray.errors import ForkedProcessError, GcsError, GcsUnavailableError
 from zray.host.detect import mappable_bytes
+from zray.host.synced_folder import sync_folder
 
 from .checkpoint import Checkpoint
 from .store import DamagedError
@@ -210,6 +211,10 @@ class LmdbEnvironment:
             if durability == "process":
                 self._mark_unsynced()
                 self._renew_checkpoint()
+            elif durability == "disk":
+                # Commits are durable only if the directory is: it may be new, or renamed.
+                sync_folder(path)
+                sync_folder(path.parent)
         except BaseException as error:
             if self._owns_lock:
                 self._lock.close()

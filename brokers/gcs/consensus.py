@@ -136,6 +136,30 @@ class Consensus:
         """Whether nobody else votes."""
         return self.group.voters == {self.me}
 
+    @property
+    def _may_campaign(self) -> bool:
+        """Whether this voter may stand for election.
+
+        A voter that an uncommitted entry removes or demotes still may, without counting its own
+        vote: it can be the only one that has that entry (Raft thesis, section 4.2.2).
+        """
+        at, group = self._groups[-1]
+        return self.me in group.voters or (
+            at > self.committed and self.me in self._groups[-2][1].voters
+        )
+
+    def unresponsive(self, group: Group, now: float) -> list[bytes]:
+        """Return the voters of a group that don't answer this leader, if the rest is no quorum."""
+        live = {self.me} | {
+            voter
+            for voter, follower in self.followers.items()
+            if follower.is_known
+            and not follower.is_disconnected
+            and follower.heard_at >= now - 2 * SILENT_S
+        }
+        has_quorum = len(group.voters & live) > len(group.voters) // 2
+        return [] if has_quorum else sorted(group.voters - live)
+
     def _add_groups(self, entries: list[LogEntry]) -> None:
         for entry in entries:
             if entry.kind == VOTERS:
@@ -216,7 +240,7 @@ class Consensus:
         """When tick() is to be called."""
         if self.role == "leader":
             return self._beats_at if self.followers else float("inf")
-        return self._asks_at if self.me in self.group.voters else float("inf")
+        return self._asks_at if self._may_campaign else float("inf")
 
     def _enter(self, term: int, voted_for: bytes = b"") -> None:
         """Go on in a later term, or give this one's vote."""
@@ -239,7 +263,7 @@ class Consensus:
         if is_trial:
             self._tries_until = now + HURRY_S
             self._pause_s = min(2 * self._pause_s, SILENT_S)
-        if self.me not in self.group.voters:
+        if not self._may_campaign:
             return
         self.leader = b""
         self.role = "trial" if is_trial else "candidate"
@@ -335,6 +359,8 @@ class Consensus:
 
     def lost(self, voter: bytes, now: float) -> None:
         """Nobody is there any more where another voter was."""
+        if voter in self.followers:
+            self.followers[voter].is_disconnected = True
         if voter == self.leader and self.role == "follower":
             self.leader = b""
             self._asks_at = min(self._asks_at, now + SILENT_S / 4 * self._chance())
@@ -487,7 +513,7 @@ class Consensus:
 
     def _take_answer(self, sender: bytes, kind: int, fields: list[Any], now: float) -> None:
         follower = self.followers[sender]
-        follower.heard_at = now
+        follower.heard_at, follower.is_disconnected = now, False
         if kind == HEARD:
             follower.round = max(follower.round, fields[0])
         elif kind == APPENDED:

@@ -32,6 +32,8 @@ class Follower:
     """Whether it has said what it has."""
     resend_at: float = 0.0
     needs_copy: bool = False
+    is_disconnected: bool = False
+    """Whether its connection has ended since its last answer."""
 
     def was_sent(self, index: int, nbytes: int, now: float) -> None:
         """Entries up to this one are on their way."""

@@ -141,7 +141,8 @@ class StateMachine:
 
     Args:
         store: its only writer is this machine.
-        of_voters: answers the reads that are about the voters, and not about the tables.
+        of_voters: answers the reads that are about the voters, and not about the tables; raises
+            GcsError for a VOTER_REMOVE that is unsafe now.
 
     Raises:
         GcsError: the store is damaged.
@@ -393,6 +394,8 @@ class _Batch:
 
     def _write(self, session: Session, command: Command) -> list[Any]:
         try:
+            if command.name == "VOTER_REMOVE":
+                self._machine.of_voters(command)  # Only the leader knows which voters answer.
             result, writes = apply(self.overlay, command, self._now)
             self.overlay.write(writes)
         except (GcsUnavailableError, DamagedError):

@@ -432,7 +432,7 @@ class Voter:
             if now - follower.heard_at >= GONE_S
         }
         changed = next_group(group, self.voter_id, ready, gone)
-        if changed is not None:
+        if changed is not None and not consensus.unresponsive(changed, now):
             self._set_group(replica, changed)
 
     def _set_group(self, replica: Replica, group: Group) -> None:
@@ -447,11 +447,29 @@ class Voter:
         if command.name == "BACKUP":
             return next_part(self._store, *command.fields)
         (voter,) = command.fields
+        if command.name == "VOTER_REMOVE":
+            self._check_removal(voter)
+            return None
         if voter not in consensus.group.voters:
             raise GcsError(f"there is no voter {voter.hex()}")
         if voter != self.voter_id:
             consensus.hand_over(voter, self._now)
         return None
+
+    def _check_removal(self, voter: bytes) -> None:
+        """Raise GcsError if the other voters could not commit the removal of this one.
+
+        A new configuration counts as soon as it is proposed, so nothing could undo the change.
+        """
+        group = self.consensus.group
+        silent = self.consensus.unresponsive(group.without(voter), self._now)
+        if silent:
+            where = ", ".join(group.addresses[each].removeprefix("tcp://") for each in silent)
+            raise GcsError(
+                "the voter is not removed: the remaining voters would have no quorum, because the"
+                f" leader gets no answer from {where}. Start each of those again, or remove it"
+                " first with `zray-node gcs remove HOST:PORT`; then try again"
+            )
 
     def _row_of(self, member: Member) -> list[Any]:
         role = "voter" if member.votes else "learner"

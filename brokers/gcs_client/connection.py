@@ -233,8 +233,6 @@ class GcsConnection:
             self._on_joined(incarnation)
             self.succession.joined(incarnation)
             self.tables.joined(self._loop.now)
-        elif isinstance(error, errors.GcsUnavailableError):
-            self._join()
         elif not isinstance(error, (errors.GcsFencedError, errors.GcsSessionLostError)):
             print(f"the GCS does not take this node in: {error}", flush=True)
 

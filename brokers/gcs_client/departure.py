@@ -18,6 +18,7 @@ from .session import Done
 from .whereabouts import Whereabouts
 
 _PATIENCE_S = 1.0
+_RETRY_S = 0.1
 _SILENT_S = 1.0
 """Who has said nothing for so long is not to lead, and gets no vote."""
 
@@ -48,6 +49,8 @@ class Departure:
         self._is_over = False
         self._hands_over = False
         self._gives_vote = False
+        self._refusal: GcsError | None = None
+        self._removes_at = 0.0
 
     def goes_on(self, now: float, *, for_good: bool) -> bool:
         """Return whether the node is to stay for this, and begin with it; called in each wake.
@@ -65,6 +68,11 @@ class Departure:
                 self._try(Command("VOTERS"), lambda rows: self._listed(rows, for_good=for_good))
         if self._hands_over and self._whereabouts.leader not in ("", self._whereabouts.own):
             self._hands_over = False
+            self._give_vote()
+        if self._refusal is not None and now >= self._until:
+            self._failed(self._refusal)
+        elif self._refusal is not None and now >= self._removes_at:
+            self._refusal, self._removes_at = None, now + _RETRY_S
             self._give_vote()
         return not self._is_over and now < self._until
 
@@ -89,13 +97,19 @@ class Departure:
     def _end(self) -> None:
         self._is_over = True
 
+    def _failed(self, error: GcsError) -> None:
+        print(f"the cluster's tables are not handed over: {error}", flush=True)
+        self._refusal = None
+        self._end()
+
     def _try(self, command: Command, then: Callable[[Any], None]) -> None:
         def done(result: Any, error: GcsError | None) -> None:
             if error is None:
                 then(result)
+            elif command.name == "VOTER_REMOVE" and type(error) is GcsError:
+                self._refusal = error  # A new leader may not have heard from all voters yet.
             else:
-                print(f"the cluster's tables are not handed over: {error}", flush=True)
-                self._end()
+                self._failed(error)
 
         try:
             self._ask(command, done)

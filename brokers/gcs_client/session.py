@@ -220,7 +220,8 @@ class GcsSession:
             done(result, error)
 
         fields = (node_id, dict(addresses), dict(resources), dict(labels), host, pid, role)
-        self.ask(Command("JOIN", fields), joined)
+        # No deadline: a node may wait for a quorum for days.
+        self.ask(Command("JOIN", fields), joined, timeout_s=float("inf"))
 
     def set_load(self, row: bytes) -> None:
         """Report this node's row of the load table; beats repeat it, where this is lost."""

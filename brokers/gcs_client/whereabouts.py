@@ -84,6 +84,17 @@ class Whereabouts:
         there = sum(each == self.own or each in linked for each in self.voters)
         return there - (len(self.voters) // 2 + 1)
 
+    def awaited(self, linked: Container[str]) -> str:
+        """Return a sentence that names the voters that a quorum lacks, or "" if it lacks none."""
+        gone = [each for each in self.voters if each != self.own and each not in linked]
+        if not gone or self.spare(linked) >= 0:
+            return ""
+        names = ", ".join(each.removeprefix("tcp://") for each in gone)
+        return (
+            f"the GCS has no quorum, and this node waits for {-self.spare(linked)} of these voters:"
+            f" {names}"
+        )
+
     def missing(self, linked: Container[str]) -> str:
         """Return in a sentence which of several voters are away, and what that costs, or ""."""
         gone = [each for each in self.voters if each != self.own and each not in linked]

@@ -132,6 +132,9 @@ def _cluster(node: Parts, _arguments: dict[str, Any]) -> dict[str, Any] | None:
     if others is None:
         return None
     gcs = others.gcs()
+    awaited = ""
+    if gcs is not None and not gcs.is_joined and others.gcs_relay() is not None:
+        awaited = gcs.whereabouts.awaited({each.address for each in others.members.values()})
     return {
         "address": others.inbox.address,
         "bulk_address": others.objects_elsewhere.address,
@@ -140,6 +143,7 @@ def _cluster(node: Parts, _arguments: dict[str, Any]) -> dict[str, Any] | None:
         # A node can go on among others without a GCS, and a driver's could not.
         "has_joined": bool(others.members.nodes)
         and (node.role is Role.NODE or others.is_settled()),
+        "waiting": awaited,
         "gcs": None if gcs is None else gcs.whereabouts.leader.removeprefix("tcp://"),
         "voters": []
         if gcs is None

@@ -71,6 +71,20 @@ def test_who_leaves_for_good_gives_its_vote_to_one_that_waits_for_it() -> None:
     assert not world.stays(for_good=True)
 
 
+def test_a_refused_removal_is_tried_again_until_the_time_is_up(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    world = World(a=("voter", 0.1), b=("voter", 0.1), c=("learner", 0.1))
+    world.leads("tcp://1:1")
+    assert world.stays(for_good=True)
+    world.answer()
+    world.answer(error=GcsError("no quorum"))
+    assert world.stays(1.2, for_good=True)
+    assert world.answer(error=GcsError("no quorum")) == ("VOTER_REMOVE", (OWN,))
+    assert not world.stays(2.0, for_good=True)
+    assert capsys.readouterr().out.count("no quorum") == 1
+
+
 def test_who_leaves_for_good_keeps_a_vote_that_nobody_can_have() -> None:
     world = World(a=("voter", 0.1), b=("voter", 0.1), c=("learner", 9.0))
     world.leads("tcp://1:1")

@@ -124,3 +124,22 @@ def test_a_program_outlives_the_head_and_the_head_comes_back(place: Place) -> No
     assert moved.returncode == 0, moved.stdout + moved.stderr
     wait_until(lambda: roles(one["directory"]).get(again["address"]) == "leader", 20)
     assert place.run("stop", "--all").returncode == 0
+
+
+@pytest.mark.timeout(150)
+def test_after_a_power_cut_a_voter_stays_up_and_says_whom_it_waits_for(place: Place) -> None:
+    head = start(place, "head", "--head")
+    join = ("--join", head["address"], "--voter")
+    one, two = (start(place, name, *join) for name in ("one", "two"))
+    wait_until(lambda: sorted(roles(one["directory"]).values()) == ["leader", "voter", "voter"], 20)
+    with zray.init(one["directory"]):
+        kv.put("key", b"value")
+    place.close()
+    done = place.run("start", "--dir", two["directory"], "--num-cpus", "1", *join)
+    assert done.returncode == 0, done.stderr
+    assert "waits for 1 of these voters" in done.stderr
+    assert head["address"] in done.stderr
+    assert one["address"] in done.stderr
+    start(place, "one", *join)
+    with zray.init(two["directory"]):
+        assert kv.get("key") == b"value"

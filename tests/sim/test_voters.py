@@ -7,7 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.sim.voters import simulate_voters
+from tests.sim import voter_changes
+from tests.sim.voters import run_world, simulate_voters
 
 SEEDS = 2000
 GROUPS = 80
@@ -29,3 +30,27 @@ def test_voters_lose_nothing_that_was_acknowledged(group: int, seed: int | None)
     seeds = range(group, SEEDS, GROUPS) if seed is None else [seed] * (group == 0)
     for number in seeds:
         simulate_voters(number, 4 if number % 5 == 4 else 0)  # Of four one is in reserve.
+
+
+def test_voters_are_removed_and_added_among_faults() -> None:
+    worlds = (voter_changes.ChurnWorld(seed, 3 + seed % 3, checked=32) for seed in range(60))
+    seen = [run_world(world, seed).seen["removed voters"] for seed, world in enumerate(worlds)]
+    assert sum(seen) > 60
+
+
+def test_a_removal_never_leaves_the_voters_without_a_quorum() -> None:
+    for seed in range(40):
+        voter_changes.simulate_scenario(
+            seed, 3 + seed % 2 * 2, voter_changes.removal_with_dead_voters
+        )
+
+
+def test_a_leader_is_elected_when_only_the_demoted_voter_has_its_demotion() -> None:
+    for seed in range(10):
+        voter_changes.simulate_scenario(seed, 5, voter_changes.leader_dies_during_a_demotion)
+
+
+def test_voters_start_one_after_another_in_any_order() -> None:
+    for seed in range(20):
+        scenario = voter_changes.voters_start_one_after_another
+        voter_changes.simulate_scenario(seed, 3 + seed % 2 * 2, scenario)

@@ -591,14 +591,15 @@ def simulate_voters(seed: int, voters: int = 0) -> VotersWorld:
     """
     voters = voters or random.Random(seed).choice((3, 3, 5))
     try:
-        return _run(VotersWorld(seed, voters, checked=_CHECKED), seed)
+        return run_world(VotersWorld(seed, voters, checked=_CHECKED), seed)
     except Exception as error:
         late = error
-    _run(VotersWorld(seed, voters), seed)
+    run_world(VotersWorld(seed, voters), seed)
     raise late
 
 
-def _run(world: VotersWorld, seed: int) -> VotersWorld:
+def run_world(world: VotersWorld, seed: int) -> VotersWorld:
+    """Run a world with the limits of the simulation; a failure gets its story as a note."""
     try:
         with (
             mock.patch.object(ends, "SLICE_ROWS", SLICE_ROWS),

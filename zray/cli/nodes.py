@@ -161,6 +161,8 @@ def _announce(where: str, pid: int, *, as_json: bool) -> None:
     with Observer(where) as observer:
         found = observer.ask("status")
     total, cluster = found["resources"]["total"], found["cluster"]
+    if cluster is not None and cluster["waiting"]:
+        print(f"zray-node: {cluster['waiting']}", file=sys.stderr, flush=True)
     if as_json:
         report = {"directory": where, "pid": pid, "node": found["node"], "resources": total}
         if cluster is not None:

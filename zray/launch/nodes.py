@@ -109,7 +109,8 @@ def launch_node(
             join (addresses).
         meanwhile: what the caller can do while the node starts.
 
-    Where it is to join others, it has when this returns.
+    A node that is to join others has joined when this returns, unless it has the cluster's tables
+    and waits for a quorum: the other voters may be started after it.
 
     Raises NodeStartError with what the node printed where it does not come up, or who does not
     let it in.
@@ -219,6 +220,8 @@ def _wait_joined(directory: str, cluster: dict[str, Any]) -> None:
                     f"{address.removeprefix('tcp://')} does not let this {who} join: {why}. Do both"
                     f" have keys of the same cluster ({keys}), and run the same release of zray?"
                 )
+            if found["waiting"]:
+                return
             if time.monotonic() > deadline:
                 raise errors.NodeStartError(_why_alone(found, cluster["join"], is_driver=is_driver))
             time.sleep(_POLL_S)

@@ -42,6 +42,20 @@ def test_a_second_voter_waits_for_a_third() -> None:
     assert first.voter.consensus.group.voters == {first.voter_id}
 
 
+def test_a_voter_whose_connection_has_just_ended_counts_as_dead_for_a_removal() -> None:
+    world = World(3)
+    first, second, third = world.voters
+    world.add(second, third)
+    world.cut.add(third.address)
+    first.voter.lost(third.address, world.now)
+    first.hear(("VOTER_REMOVE", (second.voter_id,)))
+    world.settle()
+    is_done, (_code, text) = first.said(ANSWERS)[-1][-1][-1]  # type: ignore[index]
+    assert not is_done
+    assert "no answer from voter:2" in text
+    assert len(first.voter.consensus.group.voters) == 3
+
+
 def test_one_vote_is_given_or_taken_in_an_entry() -> None:
     world = World(5)
     first = world.voters[0]

@@ -1,0 +1,150 @@
+"""Membership changes and staggered starts in the simulation of voters.
+
+What    ChurnWorld removes and adds voters among the usual faults. The scenarios switch machines off
+        for good, and then require that the rest commits a write.
+Never   changes the product's state machines; it only decides which machines run.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from typing import Any
+
+from tests.sim.voters import SimVoter, VotersWorld, run_world
+from zray.brokers.gcs.commands import Command
+from zray.errors import GcsError
+
+_LIMIT_S = 20.0
+
+
+class ChurnWorld(VotersWorld):
+    """The usual faults, and an operator who removes voters and adds them again."""
+
+    def _break(self) -> None:
+        if self.now < self._ends_at and self.rng.random() < 0.4:
+            one = self.rng.choice(list(self.voters.values()))
+            self.tell(f"remove {one.address}")
+
+            def done(was_member: Any, _error: GcsError | None) -> None:
+                self.seen["removed voters"] += bool(was_member)
+                self.after(self.rng.uniform(0.0, 1.0), lambda: self._add(one))
+
+            session = next(iter(self.nodes.values())).session
+            session.ask(Command("VOTER_REMOVE", (one.voter_id,)), done)
+        super()._break()
+
+
+class ScriptedWorld(VotersWorld):
+    """A reliable network on which only the scenario causes faults."""
+
+    def __init__(self, seed: int, voters: int, scenario: Callable[[ScriptedWorld], None]) -> None:
+        super().__init__(seed, voters, checked=32)
+        self.loss, self.is_over = 0.0, True
+        self._scenario = scenario
+
+    def _break(self) -> None:
+        """Cause no random fault."""
+
+    def run(self) -> None:
+        """Wait until all voters have their votes, play the scenario, and require a write."""
+        self.until(lambda: self.votes() == len(self.voters), "all voters to vote")
+        self.passes(0.5)
+        self._scenario(self)
+        assert self.ask("KV_PUT", "n", b"last", b"v", True) is None
+
+    def until(self, condition: Callable[[], object], what: str) -> None:
+        """Run until a condition holds."""
+        limit = self.now + _LIMIT_S
+        while not condition():
+            assert self.now < limit, f"waited in vain for {what}"
+            self.now, _number, event = heapq.heappop(self._events)
+            event()
+
+    def passes(self, seconds: float) -> None:
+        """Run for a while."""
+        end = self.now + seconds
+        self.until(lambda: self.now >= end, "the clock")
+
+    def ask(self, name: str, *fields: Any) -> GcsError | None:
+        """Send a command and wait for its answer; return its error."""
+        errors: list[GcsError | None] = []
+        session = next(iter(self.nodes.values())).session
+        session.ask(Command(name, fields), lambda _result, error: errors.append(error))
+        self.until(lambda: errors, f"the answer to {name}")
+        return errors[0]
+
+    def leader(self) -> SimVoter | None:
+        """Return a voter that serves."""
+        return next((one for one in self.voters.values() if one.leads), None)
+
+    def votes(self) -> int:
+        """Return the size of the leader's committed configuration."""
+        one = self.leader()
+        return len(one.voter.consensus.committed_group.voters) if one and one.voter else 0
+
+    def switch_off(self, one: SimVoter) -> None:
+        """Cut the power of a machine; it stays off until its start()."""
+        self.tell(f"{one.address} is switched off")
+        one.voter = one.store = None
+        one.folder.lose_power()
+
+
+def removal_with_dead_voters(world: ScriptedWorld) -> None:
+    """A removal is refused exactly if it would leave no live quorum."""
+    voters = list(world.voters.values())
+    dead = world.rng.sample(voters, world.rng.randint(0, len(voters) // 2))
+    for one in dead:
+        world.switch_off(one)
+    world.passes(1.0)
+    world.until(world.leader, "a leader")
+    world.passes(0.3)
+    removed = world.rng.choice(voters)
+    live = len([one for one in voters if one not in dead and one is not removed])
+    error = world.ask("VOTER_REMOVE", removed.voter_id)
+    assert (error is None) == (live > (len(voters) - 1) // 2), error
+
+
+def leader_dies_during_a_demotion(world: ScriptedWorld) -> None:
+    """Five voters become four and then three; only the demoted one gets the second change."""
+    leader = world.leader()
+    assert leader is not None
+    assert leader.voter is not None
+    consensus = leader.voter.consensus
+    removed = world.rng.choice([one for one in world.voters.values() if one is not leader])
+    world.switch_off(removed)
+    send = world.send
+
+    def only_to_the_demoted(sender: str, to: str, arrives: Callable[[], None]) -> None:
+        group = consensus.group
+        is_demoting = sender == leader.address and len(group.voters) == 3
+        if not (is_demoting and to in world.voters and world.voters[to].voter_id in group.voters):
+            send(sender, to, arrives)
+
+    world.send = only_to_the_demoted  # type: ignore[method-assign]
+    assert world.ask("VOTER_REMOVE", removed.voter_id) is None
+    world.until(lambda: len(consensus.group.voters) == 3, "the demotion")
+    world.passes(0.2)
+    world.switch_off(leader)
+
+
+def voters_start_one_after_another(world: ScriptedWorld) -> None:
+    """After a power cut any majority suffices, however long the first ones have waited."""
+    voters = list(world.voters.values())
+    assert world.ask("KV_PUT", "n", b"before", b"v", True) is None
+    for one in voters:
+        world.switch_off(one)
+    for one in world.rng.sample(voters, len(voters) // 2 + 1):
+        world.passes(world.rng.choice((0.0, 1.0, 15.0)))
+        assert world.leader() is None
+        one.start()
+    world.until(world.leader, "a leader")
+    leader = world.leader()
+    assert leader is not None
+    assert leader.store is not None
+    assert leader.store.get("kv", b"n\0before") is not None
+
+
+def simulate_scenario(seed: int, voters: int, scenario: Callable[[ScriptedWorld], None]) -> None:
+    """Run one seed of a scenario; raises AssertionError with the story."""
+    run_world(ScriptedWorld(seed, voters, scenario), seed)
