@@ -482,10 +482,12 @@ class Host:
         self.workplace.wake_main()
 
     def _on_exit(self, reason: str) -> None:
-        if self.runtime.node_died is not None or context.main is not None:
+        # A task's result leaves before context.main is cleared, so an EXIT that can wait may
+        # arrive while the last task still seems to run.
+        self._may_stay = reason in _WHEN_DONE
+        if self.runtime.node_died is not None or not (self._may_stay or context.main is None):
             # Nobody is left to report to, or user code is in the way: leave now.
             self.workplace.leave_now(0 if self.runtime.node_died is None else 1)
-        self._may_stay = reason in _WHEN_DONE
         self.workplace.leave(reason or "the node asked")
 
 

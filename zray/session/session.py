@@ -81,10 +81,12 @@ class Session:
 
     @property
     def is_needed(self) -> bool:
-        """Whether others lose something with this process: its tasks, or what comes of them."""
+        """Whether others lose something with this process: its tasks, calls, or their results."""
         tasks = self.tasks
         waiting = tasks.open or tasks.ready or tasks.batches or self.resolver.tasks
-        return bool(waiting or self.resolver.waiting or self.references.publish)
+        return bool(
+            waiting or self.resolver.waiting or self.actors.by_number or self.references.publish
+        )
 
     @property
     def needs_tick(self) -> bool:
