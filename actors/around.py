@@ -31,7 +31,7 @@ from zray.protocol.environments import (
     parts_of,
     setup_s,
 )
-from zray.protocol.ids import JOB_VARIABLE
+from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE
 
 _REFERENCE = re.compile(r"\$\{(\w+)\}")
 _INSTALLED = ("site-packages", "dist-packages")
@@ -66,6 +66,7 @@ class Around:
     ) -> None:
         self.variables = dict(variables)
         self.variables.pop(JOB_VARIABLE, None)
+        self.variables.pop(OWNER_VARIABLE, None)
         self._refusal = refusal
         self._package_path = package_path
         parts = parts_of(self.variables)

@@ -29,7 +29,7 @@ from zray import errors
 from zray.client.runtime import Runtime
 from zray.protocol import outcome
 from zray.protocol.arguments import stored_inputs
-from zray.protocol.ids import JOB_VARIABLE, ObjectId, node_of, return_number
+from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, ObjectId, node_of, return_number
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb, packer
 from zray.refs import ObjectRef
@@ -208,7 +208,7 @@ class Recovery:
         node, details = self._runtime.node, self._instance.details
         driver = bytes.fromhex(details["env"].get(JOB_VARIABLE, ""))
         homes = {node_of(self._instance.actor), node_of(driver)}
-        return not details["detached"] and homes == {node}
+        return not details["detached"] and OWNER_VARIABLE not in details["env"] and homes == {node}
 
     def _read(self) -> Past:
         try:

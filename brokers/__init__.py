@@ -31,6 +31,7 @@ What ties them together (P = pure machine, S = shell):
     inherited_actors.py S the actors of dead homes, for their successor
     inherited_lineage.py S the tasks behind the objects of dead homes, for their successor
     ends.py         S  what follows from the end of a process
+    owners.py       S  the detached actors that own work here, and what follows from their end
     workers_memory.py S how much memory is left, and which worker has it
     cluster.py      S  the links to other nodes, and what follows when one is lost
     cluster_gcs.py  S  where the GCS is, the session with it, the process beside this node

@@ -20,7 +20,7 @@ from . import lost_objects
 from .commands import cancel
 from .objects.allocator import Extent
 from .objects.sharing import LocateTicket
-from .processes.jobs import JOB_VARIABLE
+from .processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, stamped
 from .processes.peers import Process
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ def _journaled(
 
 def _declare_class(node: NodeParts, process: Process, class_number: int, row: list[Any]) -> None:
     job, spec = node.job_of(process), TaskSpec(*row)
-    spec = spec._replace(env_vars={**spec.env_vars, JOB_VARIABLE: job})
+    spec = spec._replace(env_vars=stamped(spec.env_vars, job, node.owners.of(process)))
     node.catalog.class_declared(job, process.identity, class_number, spec)
     node.scheduler.declare(process.identity, class_number, spec)
 
@@ -269,11 +269,13 @@ def _create_actor(
     ):
         return  # What others have written of who has that name comes first.
     job = node.job_of(process)
-    details["env"] = {**details["env"], JOB_VARIABLE: job}
+    owner = node.owners.of(process, details.pop("creator", b""))
+    details["env"] = stamped(details["env"], job, owner)
     node.objects.actor_created(process.identity, identity)
 
     def begin() -> None:
         node.dispatcher.create(process.identity, identity, class_id, details, arguments)
+        node.estates.pin_arguments(identity, details)
 
     if details["name"] is None:
         node.catalog.actor_created(identity, class_id, job, details)
@@ -301,7 +303,8 @@ def _is_wanted(node: NodeParts, identity: ActorId, details: ActorSpec) -> bool:
         return False  # Its creator was interrupted, or has died.
     driver = bytes.fromhex(details["env"][JOB_VARIABLE])
     is_own = bool(driver) and node_of(driver) == node.process
-    return bool(details["detached"]) or not is_own or driver in node.processes.drivers
+    outlives_job = bool(details["detached"]) or OWNER_VARIABLE in details["env"]
+    return outlives_job or not is_own or driver in node.processes.drivers
 
 
 def _name_taken(details: ActorSpec) -> errors.NameTakenError:

@@ -353,6 +353,10 @@ def _record(node: NodeParts, command: dispatcher.Record) -> None:
         node.cluster.inherited_actors.changed(command.actor)
     if actor is None or actor.state == dispatcher.ALIVE:
         node.estates.settled(command.actor)
+    is_last_start = actor is None or (actor.state == dispatcher.ALIVE and not actor.restarts_left)
+    if is_last_start and (pins := node.estates.unpin_arguments(command.actor)):
+        # Deferred like any RELEASE: the worker's own HOLD of these objects may be unread yet.
+        node.releases.append((sharing.ESTATE, pins, []))
     if actor is None:
         node.objects.actor_ended(command.actor)
         node.catalog.actor_died(command.actor)

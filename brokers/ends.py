@@ -24,7 +24,7 @@ from zray.store.begun_calls import Begun
 from zray.store.journal import journal_path
 
 from .commands import perform_all
-from .processes.jobs import JOB_VARIABLE, job_of
+from .processes.jobs import SHARED_HOST, ends_with, is_actor_id, job_of
 from .processes.workers import describe_exit
 from .records.tallies import ACTOR_DIED, WORKER_DIED
 from .scheduling.work import WorkerState
@@ -191,6 +191,8 @@ def tell_of_death(
     node.scheduler.worker_died(identity, text, noted)
     if worker is not None:
         _worker_left(node, job_of(worker.env))
+        if ends_with(worker.env) == SHARED_HOST and node_of(identity) == node.process:
+            _announce_end(node, identity.hex())  # It owns the tasks that its actors submitted.
     actors = node.dispatcher.actors
     lived = [each for each in node.dispatcher.by_worker.get(identity, ()) if each in actors]
     node.dispatcher.worker_died(identity, cause, may_run=may_run, begun=begun)
@@ -240,10 +242,14 @@ def _driver_left(node: NodeParts, process: Process) -> None:
         node.exits.left(process.identity, partial(_job_ended, node, process.identity))
     else:
         _job_ended(node, process.identity, True)
-    job_left(node, process.identity.hex())
-    node.placement_groups.rouse()  # Its groups end with it.
+    _announce_end(node, process.identity.hex())
+
+
+def _announce_end(node: NodeParts, owner: str) -> None:
+    """End what a dead process of this node owned, on every node."""
+    job_left(node, owner)
     if node.cluster is not None:  # It may have had workers elsewhere.
-        node.cluster.driver_left(process.identity.hex())
+        node.cluster.driver_left(owner)
 
 
 def _job_ended(node: NodeParts, driver: ProcessId, failed: bool) -> None:
@@ -254,16 +260,24 @@ def _job_ended(node: NodeParts, driver: ProcessId, failed: bool) -> None:
 
 def job_left(node: NodeParts, job: str) -> None:
     """A driver is gone, here or elsewhere: its actors end, and the workers that served it."""
-    for actor in list(node.dispatcher.actors.values()):
-        of_job = actor.details["env"][JOB_VARIABLE] == job
-        if of_job and not actor.details["detached"]:
-            node.dispatcher.kill(actor.actor, "its driver has ended", no_restart=True)
-    node.scheduler.job_ended(job)
-    node.objects.reconstruction.job_ended(job)
-    _forget_lineage(node, job)
+    owner_left(node, job)
+    # Detached actors write to the lineage of their job, which goes with their last worker.
+    used = {worker.env for worker in node.scheduler.workers.values()}
+    if not any(job_of(env) == job != ends_with(env) for env in used):
+        _forget_lineage(node, job)
+
+
+def owner_left(node: NodeParts, owner: str) -> None:
+    """End the actors, placement groups and idle workers of a dead driver or other owner."""
+    who = "the actor that owns it" if is_actor_id(owner) else "its driver"
+    for actor in [each for each in node.dispatcher.actors.values() if each.ends_with == owner]:
+        node.dispatcher.kill(actor.actor, f"{who} has ended", no_restart=True)
+    node.scheduler.job_ended(owner)
+    node.placement_groups.owner_left(bytes.fromhex(owner), f"{who} has ended")
 
 
 def _forget_lineage(node: NodeParts, job: str) -> None:
+    node.objects.reconstruction.job_ended(job)
     node.catalog.forget_lineage(job)
     if node.cluster is not None:
         node.cluster.lineage.job_ended(job)
@@ -271,8 +285,9 @@ def _forget_lineage(node: NodeParts, job: str) -> None:
 
 def jobs_left(node: NodeParts, home: bytes) -> None:
     """A node is gone, and with it all drivers that were there."""
-    jobs = {job_of(worker.env) for worker in node.scheduler.workers.values()}
-    jobs.update(actor.details["env"][JOB_VARIABLE] for actor in node.dispatcher.actors.values())
+    jobs = {ends_with(worker.env) for worker in node.scheduler.workers.values()} - {SHARED_HOST}
+    jobs.update(job_of(worker.env) for worker in node.scheduler.workers.values())
+    jobs.update(actor.ends_with for actor in node.dispatcher.actors.values())
     for job in sorted(jobs):
-        if job and node_of(bytes.fromhex(job)) == home:
+        if job and not is_actor_id(job) and node_of(bytes.fromhex(job)) == home:
             job_left(node, job)

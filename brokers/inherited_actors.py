@@ -17,7 +17,7 @@ from zray.store.journal import remove_journal
 
 from .adoptions import Adoptions
 from .dispatching.inheritance import Inheritance
-from .processes.jobs import JOB_VARIABLE
+from .processes.jobs import JOB_VARIABLE, is_actor_id
 
 if TYPE_CHECKING:
     from .links.members import Members
@@ -107,10 +107,9 @@ class InheritedActors:
         found, gcs = self._node.dispatcher.actors.get(identity), self._cluster.gcs
         if found is None or not found.outlives_home or gcs is None:
             return None
-        is_drivers = (
-            node_of(bytes.fromhex(found.details["env"][JOB_VARIABLE])) == self._node.process
-        )
-        return None if is_drivers and not found.details["detached"] else gcs.succession.successor
+        owner = found.ends_with
+        is_local = not is_actor_id(owner) and node_of(bytes.fromhex(owner)) == self._node.process
+        return None if is_local else gcs.succession.successor
 
     def keeper(self) -> NodeId | None:
         """Return who is to have second copies of what actors make; None: there is nobody."""
@@ -161,7 +160,7 @@ class InheritedActors:
         gcs = self._cluster.gcs
         assert gcs is not None, "it names the successors"
         for actor, _details in actors:
-            if not actor.details["detached"] and self._is_over(actor.details["env"][JOB_VARIABLE]):
+            if self._is_over(actor.ends_with):
                 actor.worker = None  # It ends with its driver.
         self.adoptions.take_on(home, [actor for actor, _details in actors], self.machine.pids)
         again = [actor.actor for actor, _details in actors if actor.worker is None]
@@ -180,6 +179,8 @@ class InheritedActors:
             if actor.journal_at == home:
                 objects = self._cluster.journals.objects_of(actor.actor)
                 node.estates.recorded(actor.actor, objects)
+            node.estates.pin_arguments(actor.actor, actor.details)
+            node.owners.watch(actor.ends_with)
             node.dispatcher.inherit(actor, home, cause)
             self._taken.add(actor.actor)
         self.adoptions.hear_out()
@@ -198,11 +199,12 @@ class InheritedActors:
         dispatcher = self._node.dispatcher
         self._taken &= dispatcher.actors.keys()
         for identity in sorted(self._taken):
-            details = dispatcher.actors[identity].details
-            if not details["detached"] and self._is_over(details["env"][JOB_VARIABLE]):
+            if self._is_over(dispatcher.actors[identity].ends_with):
                 dispatcher.kill(identity, "its driver has ended", no_restart=True)
 
     def _is_over(self, job: str) -> bool:
+        if is_actor_id(job):
+            return False  # brokers/owners.py watches an owner that is an actor.
         if job in self._node.scheduler.ended_jobs:
             return True
         driver = node_of(bytes.fromhex(job))

@@ -200,6 +200,7 @@ def link_rules(cluster: ClusterParts) -> Rules:
         **work_rules(cluster),
         link.INHERITS: partial(_inherits, cluster),  # Of objects, and of actors as well.
         link.JOB_ENDED: lambda _peer, job: job_left(node, job),
+        link.OWNED_JOB: partial(_owned_job, node),
         link.OUTPUT: partial(_output, node),
         link.CODE_WANTED: cluster.code.wanted_by,
         link.CODE: lambda _peer, function, code, job: cluster.code.came(function, code, job),
@@ -236,6 +237,12 @@ def _relay(cluster: ClusterParts, member: Member, envelopes: list[Payload]) -> N
             cluster.relays.hand_over(member.node, envelopes)
         except errors.RemoteProtocolError as error:
             raise BreachError(str(error)) from None
+
+
+def _owned_job(node: NodeParts, _peer: bytes, owner: bytes | None, job: dict[str, Any]) -> None:
+    node.processes.jobs.setdefault(job["job"], job)
+    if owner is not None:
+        node.owners.watch(owner.hex())
 
 
 def _output(node: NodeParts, peer: bytes, job: str, lines: list[list[Any]]) -> None:

@@ -38,7 +38,7 @@ from .capacity.bundles import Accounts
 from .commands import perform_all
 from .dispatching.dispatcher import Dispatcher
 from .dispatching.ends import ActorEnds
-from .ends import process_gone
+from .ends import owner_left, process_gone
 from .gcs_client.shared_tables import OwnTables, SharedTables
 from .groups.placement_groups import PlacementGroups
 from .lost_objects import keep_lineage, why_lost
@@ -46,6 +46,7 @@ from .mailbox import MAIL_RULES
 from .objects.directory import ObjectDirectory
 from .objects.estates import Estates
 from .objects.store import Store
+from .owners import Owners
 from .processes.checks import check_fields
 from .processes.early_calls import EarlyCalls
 from .processes.exits import Exits
@@ -120,6 +121,9 @@ class Node:
         )
         self.shared_tables: SharedTables = self.own_tables
         """Those of the cluster, where it has a GCS process."""
+        self.owners = Owners(
+            self.process, self.scheduler, self.dispatcher, partial(owner_left, self)
+        )
         self.placement_groups = PlacementGroups(
             self.process,
             self.resources,
@@ -130,6 +134,8 @@ class Node:
             dispatcher=self.dispatcher,
             printed=self.printed,
             job_of=self.job_of,
+            owner_of=self.owners.of,
+            watch_owner=self.owners.watch,
             random_bytes=self.random_bytes,
         )
         self.parts = self._name_parts()
@@ -267,6 +273,7 @@ class Node:
         """There may be other nodes from now on."""
         self.cluster = cluster
         self.queries.members = cluster.members
+        self.owners.watchers = cluster.watchers
         self.placement_groups.join(cluster.members, cluster.membership)
         self.parts.others = Others(
             members=cluster.members,
@@ -453,6 +460,7 @@ class Node:
                 put_off, self._put_off = self._put_off, []
                 self.scheduler.commands.extend(put_off)
             self.reception.sweep(now)
+            self.owners.sweep()
             self._sweep_jobs()
             self.actor_ends.sweep(now)
             self.endless_waits.look()
@@ -485,6 +493,7 @@ class Node:
             self.dispatcher.retire_hosts({identity.hex() for identity in self.processes.drivers})
         if len(self.processes.jobs) > len(self.processes.drivers):
             living = {job_of(worker.env) for worker in self.scheduler.workers.values()}
+            living.update(job_of(claim.env) for claim in self.scheduler.claims)
             living.update(
                 actor.details["env"][JOB_VARIABLE] for actor in self.dispatcher.actors.values()
             )

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from .objects.elsewhere import ObjectsElsewhere
     from .objects.estates import Estates
     from .objects.store import Store
+    from .owners import Owners
     from .processes.early_calls import EarlyCalls
     from .processes.exits import Exits
     from .processes.loop import Loop
@@ -87,6 +88,7 @@ class NodeParts(Protocol):
     actor_ends: ActorEnds
     objects: ObjectDirectory
     estates: Estates
+    owners: Owners
     store: Store
     catalog: Catalog
     own_tables: OwnTables

@@ -244,19 +244,11 @@ class ActorClass(CalledWithOptions):
 
     def _remote_at_a_node(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorHandle:
         """Create a detached actor of a driver whose own node ends with it: in a task."""
-        from zray.options.table import TaskOptions
-        from zray.remote_function import RemoteFunction
+        from zray.delegation import call_on_a_node, refs_in
 
-        options = TaskOptions.parse({"num_cpus": 0, "max_retries": 0, "name": "create_detached"})
-        try:
-            handle: ActorHandle = (
-                RemoteFunction(_create, options).remote(self, list(args), kwargs).result()
-            )
-        except errors.TaskError as error:
-            if isinstance(error.cause, errors.ZrayError):
-                raise error.cause from None
-            raise
-        return handle
+        pending = {ref.id for ref in refs_in(*args, **kwargs) if not ref.done()}
+        source = current.runtime().node
+        return call_on_a_node("create_detached", _create, self, args, kwargs, source, pending)
 
     def _prepare(self) -> Runtime:
         runtime = current.runtime()
@@ -311,7 +303,17 @@ _OWN_FIELDS = frozenset(
 )
 
 
-def _create(actor: ActorClass, args: list[Any], kwargs: dict[str, Any]) -> ActorHandle:
+def _create(
+    actor: ActorClass,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    source: bytes,
+    pending: set[bytes],
+) -> ActorHandle:
+    """Create a detached actor with arguments that outlive the node of its driver, ``source``."""
+    from zray.delegation import adopt_refs, refs_in
+
+    adopt_refs(refs_in(*args, **kwargs), source, pending)
     return actor.remote(*args, **kwargs)
 
 

@@ -16,13 +16,13 @@ from dataclasses import replace
 from typing import Any
 
 from zray.protocol import messages
-from zray.protocol.ids import DEAD_INCARNATION, ActorId, NodeId, ProcessId, node_of
+from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.specs import ActorSpec
 from zray.records import define, frozen
 
 from ..capacity.placement import Where, read_where
 from ..capacity.resources import Grant, read_request
-from ..processes.jobs import Environment
+from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, SHARED_HOST, Environment
 from ..processes.outbox import Outbox
 from ..scheduling.work import Claim, Kill
 from .shared_hosts import HostKind, SharedHosts
@@ -164,9 +164,23 @@ class Actor:
         """Its worker is to end it: nothing calls that off."""
 
     @property
+    def ends_with(self) -> str:
+        """Its owner in hex: the driver, a detached actor above it, or itself if it is detached."""
+        if self.details["detached"]:
+            return self.actor.hex()
+        variables = self.details["env"]
+        return variables.get(OWNER_VARIABLE) or variables.get(JOB_VARIABLE, "")
+
+    @property
     def env(self) -> Environment:
-        """Its job and its variables, as workers are chosen by them."""
-        return tuple(sorted(self.details["env"].items()))
+        """Its job, its owner and its variables, as workers are chosen by them."""
+        variables = self.details["env"]
+        if self.details["detached"] or OWNER_VARIABLE in variables:
+            variables = {
+                **variables,
+                OWNER_VARIABLE: SHARED_HOST if self.shared else self.ends_with,
+            }
+        return tuple(sorted(variables.items()))
 
     @property
     def group(self) -> bytes:
@@ -218,6 +232,8 @@ class Dispatcher:
         """Says whether a life may begin at a node that has its journal."""
         self.actors: dict[ActorId, Actor] = {}
         self.by_worker: dict[ProcessId, set[ActorId]] = {}
+        self.by_group: dict[bytes, dict[ActorId, None]] = {}
+        """The actors of each placement group, oldest first."""
         self.hosts = SharedHosts(shared_hosts, self._claim_host)
         self.commands: Outbox[Command] = Outbox()
         self.dead: OrderedDict[ActorId, Death] = OrderedDict()
@@ -247,10 +263,15 @@ class Dispatcher:
     ) -> None:
         """CREATE_ACTOR: place it, or let it wait: for resources, or for its arguments (None)."""
         actor = Actor(identity, owner, class_id, self._shared(class_id, details), arguments)
-        self.actors[identity] = actor
+        self._add(actor)
         self.commands.append(Record(identity))
         if arguments is not None:
             self._seek_place(actor)
+
+    def _add(self, actor: Actor) -> None:
+        self.actors[actor.actor] = actor
+        if group := actor.group:
+            self.by_group.setdefault(group, {})[actor.actor] = None
 
     def _shared(self, class_id: bytes, details: ActorSpec) -> ActorSpec:
         """Return the details of the last actor of a class where they are equal: one for many."""
@@ -393,14 +414,12 @@ class Dispatcher:
         self.commands.append(Record(identity))
         if actor.restarts_left == 0:
             actor.arguments = b""
-            if actor.details.get("keeps"):  # Its owner holds what they refer to until now.
-                self.commands.append(TellState(actor.owner, identity))
         if actor.unreferenced:
             self._let_end(actor)
 
     def inherit(self, actor: Actor, home: NodeId, cause: Cause) -> None:
         """An actor of a dead home is this node's now; without a worker it waits for stopped()."""
-        self.actors[actor.actor] = actor
+        self._add(actor)
         if actor.worker is not None:
             self.by_worker.setdefault(actor.worker, set()).add(actor.actor)
             self.commands.append(Record(actor.actor))
@@ -560,13 +579,12 @@ class Dispatcher:
             else:
                 self.commands.append(Kill(worker, "its actor has ended"))
         del self.actors[actor.actor]
+        if group := actor.group:
+            del self.by_group[group][actor.actor]
+            if not self.by_group[group]:
+                del self.by_group[group]
         self.writing.pop(actor.actor, None)
         details = actor.details
-        if details.get("keeps") and details["restarts"]:
-            # The owner pins the constructor's arguments for restarts. An idle owner reads only
-            # its control channel, and would not see the ACTOR_STATE that releases them.
-            lives = [[actor.actor, DEAD_INCARNATION]]
-            self.commands.tell(actor.owner, messages.LIVES_OVER, lives)
         if details["name"]:
             self.claiming.add(actor.actor)
         is_served = actor.is_served

@@ -164,6 +164,7 @@ class CodeElsewhere:
             if self._wanted.pop((function, job), None) is None:
                 return  # It has come from its home after all.
             code, details = found if error is None else (None, None)
+            details = details or self._processes.jobs.get(job)  # From OWNED_JOB.
             if code is None or details is None:
                 self._missing(function, job, error)
                 return

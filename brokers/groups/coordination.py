@@ -9,11 +9,12 @@ Never   keeps anything that is not in the table: who comes next goes on from the
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from zray.protocol.ids import NodeId, node_of
+from zray.protocol.ids import PROCESS_ID_BYTES, NodeId, node_of
+from zray.protocol.roles import Role
 
 from ..links.members import Members
 from ..links.membership import Membership
@@ -35,7 +36,7 @@ class Coordination:
         borrowing: knows what every node has.
         store: returns where the table is; None: that is not known yet.
         ask: has a node do something with its bundles.
-        end: called with a group that is to end, and why.
+        end: called with an owner whose groups are to end, and why.
         rouse: called when there is something to do at once.
     """
 
@@ -67,6 +68,13 @@ class Coordination:
         self._term: Term | None = None
         """Of this node, where it has one or has just won it."""
         self._seeks_term = False
+        self._changed: dict[bytes, None] = {}
+        """The groups whose rows the machine has yet to see."""
+
+    def changed(self, groups: Iterable[bytes]) -> None:
+        """The table has new rows for these groups."""
+        if self.machine is not None:
+            self._changed.update(dict.fromkeys(groups))
 
     def join(self, members: Members, membership: Membership) -> None:
         """There may be other nodes from now on."""
@@ -119,8 +127,8 @@ class Coordination:
         term = self._table.term
         if term is not None and term.node != self._node and not self.is_dead(term.node):
             return False
-        living = [] if self._membership is None else list(self._membership.living)
-        return self._node <= min(living, default=self._node)
+        living = () if self._membership is None else self._membership.living.values()
+        return all(self._node <= row.node for row in living if row.role is Role.NODE)
 
     def is_dead(self, node: NodeId) -> bool:
         """Return whether a node is dead to all, not just not reached from here."""
@@ -137,6 +145,7 @@ class Coordination:
         self.machine = Groups(
             self._borrowing.table, epoch=term.epoch, records=self._table.records()
         )
+        self._changed = dict.fromkeys(self._table.specs)
         print(f"this node coordinates placement groups, in term {term.epoch}", flush=True)
 
     def _lost_term(self) -> None:
@@ -148,13 +157,15 @@ class Coordination:
 
     def _take_in(self, machine: Groups) -> None:
         now, table = self._loop.now, self._table
-        for group, spec in table.specs.items():
+        changed, self._changed = self._changed, {}
+        for group in filter(table.specs.__contains__, changed):
             if group not in table.decided and not machine.knows(group):
-                machine.create(spec.record(), now)
+                machine.create(table.specs[group].record(), now)
             if group in table.removals:
                 machine.remove(group, now)
-            elif spec.job and self.is_dead(node_of(spec.job)):
-                self._end(group, "its driver's node is gone")
+        for owner in list(table.by_owner):
+            if len(owner) == PROCESS_ID_BYTES and self.is_dead(node_of(owner)):
+                self._end(owner, "its driver's node is gone")
         for node, incarnation in machine.lives_expected():
             if self.is_dead(node):
                 machine.node_died(node, incarnation, now)

@@ -4,27 +4,31 @@ What    The coordinator's machine: plan, prepare on every node, record the decis
         record is the decision: a coordinator that comes back commits what is recorded and lets go
         of the rest. A group that was whole loses only the bundles of a node that dies, and these
         are placed anew; one that never was lets go of all. Every message may be sent twice.
+        Groups without a plan wait in one FIFO queue per demand. Only the first of each queue is
+        planned again, and only after the free resources have changed.
 Never   calls a group ready before every node has said that its bundles are committed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections import Counter, OrderedDict
+from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from zray.errors import OptionError
 
 from ..capacity.load import LoadTable
 from ..capacity.placement import Request
-from .plan import STRATEGIES, Plan, plan
+from .plan import PACK, SPREAD, STRATEGIES, Plan, plan
 
 PENDING, CREATED, RESCHEDULING, REMOVED = "PENDING", "CREATED", "RESCHEDULING", "REMOVED"
 
 _AGAIN_S = 1.0
 """A message that has no answer by then is sent again."""
 
-_LOOK_AGAIN_MAX_S = 0.25
-"""Where there is no plan, the next one waits at most this long."""
+_SEEDS = 8
+"""PACK and SPREAD are heuristics: they may fail for one order of the nodes and not for another."""
 
 _RETRY_S, _RETRY_MAX_S = 0.02, 1.0
 """After a node refused, the next plan waits: first so long, then twice as long, to the bound."""
@@ -135,6 +139,10 @@ class _Group:
         self.retry_at = 0.0
         self.retry_s = _RETRY_S
         self.again_at = 0.0
+        self.demand: Hashable = None
+        """The key of the queue that it waits in for free resources, if it does."""
+        self.missing: Counter[str] = Counter()
+        """While it waits: the sum of its bundles that have no node."""
 
 
 class Groups:
@@ -154,8 +162,15 @@ class Groups:
         self.now = 0.0
         self._attempt = epoch << 32
         self._groups: dict[bytes, _Group] = {}
+        self._active: dict[bytes, _Group] = {}
+        """The groups that a tick looks at: neither complete, nor waiting for resources."""
+        self._waiting: dict[Hashable, OrderedDict[bytes, _Group]] = {}
+        self._free: list[tuple[bytes, int, dict[str, int]]] | None = None
+        """What each life of a node had free when no waiting group fitted."""
+        self._lives: set[tuple[bytes, int]] = set()
         for record in records:
-            group = self._groups[record.group] = _Group(record)
+            group = self._groups[record.group] = self._active[record.group] = _Group(record)
+            self._lives.update((seat.node, seat.incarnation) for seat in _seats(group))
             self._tell(group)
 
     # -- what users ask --------------------------------------------------------------------------
@@ -191,10 +206,13 @@ class Groups:
         return identity in self._groups
 
     def lives_expected(self) -> set[tuple[bytes, int]]:
-        """Return (node, incarnation) of all seats and plans: who of these is dead must be told."""
-        groups = self._groups.values()
-        lives = {(seat.node, seat.incarnation) for group in groups for seat in _seats(group)}
-        return lives | {life for group in groups if group.plan for life in group.lives.items()}
+        """Return (node, incarnation) of all that had seats or plans, until node_died() is told."""
+        return set(self._lives)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether some group waits for an answer or a timer, and not just for resources."""
+        return bool(self._active)
 
     # -- answers ---------------------------------------------------------------------------------
 
@@ -276,6 +294,7 @@ class Groups:
     def node_died(self, node: bytes, incarnation: int, now: float) -> None:
         """A life of a node has ended, and with it the bundles there."""
         self.now = now
+        self._lives -= {life for life in self._lives if life[0] == node and life[1] <= incarnation}
         for group in list(self._groups.values()):
             if node in group.plan.values() and group.lives[node] <= incarnation:
                 self._abandon(group)
@@ -293,8 +312,33 @@ class Groups:
     def tick(self, now: float) -> None:
         """Time has passed, or the load table has changed: plan again, ask again."""
         self.now = now
-        for group in list(self._groups.values()):
+        if self._waiting:
+            self._plan_waiting()
+        for group in list(self._active.values()):
             self._go_on(group)
+
+    def _free_now(self) -> list[tuple[bytes, int, dict[str, int]]]:
+        table = self.table
+        return [
+            (each, table.rows[each].incarnation, table.available(each)) for each in table.candidates
+        ]
+
+    def _plan_waiting(self) -> None:
+        free = self._free_now()
+        if free == self._free:
+            return
+        self._free = free
+        total: Counter[str] = Counter()
+        for _node, _incarnation, amounts in free:
+            total.update(+Counter(amounts))
+        for queue in self._waiting.values():
+            group = next(iter(queue.values()))
+            if all(units <= total[name] for name, units in group.missing.items()) and self._plan(
+                group
+            ):
+                # One at a time: the load table does not yet show what this plan takes of this node.
+                self._free = None
+                return
 
     # -- the way of a group ----------------------------------------------------------------------
 
@@ -322,6 +366,8 @@ class Groups:
             self._prepare(group)
         elif not group.record.ready_once:
             self._save(group, replace(group.record, ready_once=True))
+        else:
+            self._active.pop(group.record.group, None)
 
     def _prepare(self, group: _Group) -> None:
         record = group.record
@@ -329,23 +375,53 @@ class Groups:
             if self.now >= group.again_at:
                 self._ask_to_prepare(group)
             return
-        if self.now < group.retry_at:
+        if self.now < group.retry_at or group.demand is not None:
             return
+        placed = tuple(sorted((index, seat.node) for index, seat in record.seats.items()))
+        bundles = tuple((*sorted(each.amounts.items()), each.rules) for each in record.bundles)
+        demand = (record.strategy, bundles, placed)
+        if demand in self._waiting or not self._plan(group):
+            if self._free != self._free_now():
+                self._free = None  # Else a return to the recorded amounts would go unnoticed.
+            del self._active[record.group]
+            queue = self._waiting.setdefault(demand, OrderedDict())
+            queue[record.group] = group
+            queue.move_to_end(record.group, last=not record.attempt)  # A refusal costs no turn.
+            group.demand, group.missing = demand, Counter()
+            for index, bundle in enumerate(record.bundles):
+                if index not in record.seats:
+                    group.missing.update(bundle.amounts)
+
+    def _activate(self, group: _Group) -> None:
+        discard(self._waiting, group.demand, group.record.group)
+        group.demand = None
+        self._active[group.record.group] = group
+
+    def _plan(self, group: _Group) -> bool:
+        """Find nodes for the missing bundles and ask them to prepare; False if there are none."""
+        record = group.record
         placed = {index: seat.node for index, seat in record.seats.items()}
-        self._attempt += 1
-        found = plan(record.bundles, record.strategy, self.table, placed=placed, seed=self._attempt)
+        is_heuristic = record.strategy in (PACK, SPREAD) and len(record.bundles) > 1
+        found = None
+        for _ in range(_SEEDS if is_heuristic and len(self.table.candidates) > 1 else 1):
+            self._attempt += 1
+            found = plan(
+                record.bundles, record.strategy, self.table, placed=placed, seed=self._attempt
+            )
+            if found:
+                break
         if not found:
-            # Room comes with every task that ends, and a plan may look at a thousand nodes.
-            group.retry_at = self.now + group.retry_s
-            group.retry_s = min(_LOOK_AGAIN_MAX_S, group.retry_s * 2)
-            return
+            return False
+        self._activate(group)
         group.record = replace(record, attempt=self._attempt)
         group.plan = found
         group.lives = {node: self.table.rows[node].incarnation for node in found.values()}
+        self._lives.update(group.lives.items())
         group.agreed = set()
         for index, node in found.items():
             self.table.sent(node, 0.0, self.now, record.bundles[index].amounts)
         self._ask_to_prepare(group)
+        return True
 
     def _ask_to_prepare(self, group: _Group) -> None:
         group.again_at = self.now + _AGAIN_S
@@ -373,6 +449,7 @@ class Groups:
         """Bundles are gone, mostly with their node: place them anew."""
         if group.plan:
             self._abandon(group)  # It was made for the places of the others as they were.
+        self._activate(group)
         if _is_undone(group.record):
             group.undone.update(lost.values())
             if not group.undone.issuperset(_seats(group)):
@@ -395,7 +472,7 @@ class Groups:
         record = group.record
         nodes = {seat.node for seat in _seats(group)} - group.released
         if not nodes:
-            del self._groups[record.group]
+            del self._groups[record.group], self._active[record.group]
             self.commands.append(Forget(record.group))
         elif self.now >= group.again_at:
             group.again_at = self.now + _AGAIN_S
@@ -403,6 +480,7 @@ class Groups:
                 self.commands.append(Ask("REMOVE", node, record.group, record.attempt))
 
     def _save(self, group: _Group, record: GroupRecord) -> None:
+        self._activate(group)
         group.record = record
         group.version += 1
         group.saving = True
@@ -430,6 +508,9 @@ class Groups:
             assert record.seats.keys() <= set(range(len(record.bundles)))
             assert not (group.plan.keys() & record.seats.keys()), "a bundle is placed twice"
             assert not (group.plan and record.removed)
+            is_active, waits = record.group in self._active, group.demand is not None
+            assert not (is_active and waits)
+            assert is_active or waits or self._state(group) == CREATED, "nothing would move it"
             assert group.confirmed <= set(_seats(group)), "a bundle is confirmed and lost"
             assert not (group.plan and _is_undone(record)), "planned while the rest is held"
             nodes = [*(seat.node for seat in _seats(group)), *group.plan.values()]
@@ -437,6 +518,14 @@ class Groups:
                 assert len(set(nodes)) == len(nodes), "two bundles of a STRICT_SPREAD on one node"
             if record.strategy == "STRICT_PACK" and not record.removed:
                 assert len(set(nodes)) <= 1, "a STRICT_PACK on two nodes"
+
+
+def discard(index: dict[Any, Any], key: Hashable, group: bytes) -> None:
+    """Remove a group from an index of dicts, and the key with its last group."""
+    if key in index:
+        index[key].pop(group, None)
+        if not index[key]:
+            del index[key]
 
 
 def _is_undone(record: GroupRecord) -> bool:

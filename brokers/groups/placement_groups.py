@@ -9,13 +9,14 @@ Never   decides where a bundle goes (brokers/groups/coordinator.py), or whether 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterator
 from functools import partial
-from typing import Any
+from itertools import islice
+from typing import Any, NamedTuple
 
 from zray import errors
 from zray.protocol import link_messages
-from zray.protocol.ids import GROUP_ID_BYTES, NodeId, node_of
+from zray.protocol.ids import GROUP_ID_BYTES, OBJECT_ID_BYTES, NodeId, node_of
 
 from ..capacity.bundles import Accounts
 from ..dispatching.dispatcher import Dispatcher
@@ -36,12 +37,28 @@ from .store import GroupStore, OwnStore
 from .table import GroupSpec, GroupTable
 
 _TICK_S = 0.05
-"""While something is under way; what waits for room is planned anew as often."""
+"""While something is under way."""
+_WAITING_S = 0.25
+"""While groups wait for resources, the time between ticks doubles up to this."""
 _QUIET_S = 0.5
 _LEAVING_S = 0.005
 """While workers of a removed group end."""
 _IMPOSSIBLE_S = 2.0
 """A group that no nodes could hold for so long is warned of: they may be about to come."""
+_KINDS_MAX = 8
+"""Warnings consider so many kinds of waiting groups per job, so that a look has a bounded cost."""
+_ENDS_MAX = 1000
+"""Removals of one owner's groups in flight: the queue of the GCS session is bounded."""
+
+
+class WaitingGroup(NamedTuple):
+    """The oldest of a job's waiting groups that ask for the same."""
+
+    spec: GroupSpec
+    problem: str
+    """Why no nodes could hold it, or ""."""
+    others: int
+    """How many more there are."""
 
 
 class PlacementGroups:
@@ -57,6 +74,8 @@ class PlacementGroups:
         dispatcher: whose actors do.
         printed: where a driver reads that its group can't be placed.
         job_of: returns the job a process belongs to, in hex.
+        owner_of: returns the owner, in hex, of what a process or an actor in it creates.
+        watch_owner: asks for owner_left() when an actor, given in hex, is dead.
         random_bytes: returns so many.
     """
 
@@ -72,6 +91,8 @@ class PlacementGroups:
         dispatcher: Dispatcher,
         printed: PrintedLines,
         job_of: Callable[[Process], str],
+        owner_of: Callable[[Process, bytes], str],
+        watch_owner: Callable[[str], None],
         random_bytes: Callable[[int], bytes],
     ) -> None:
         self._node = node
@@ -83,6 +104,8 @@ class PlacementGroups:
         self._dispatcher = dispatcher
         self._printed = printed
         self._job_of = job_of
+        self._owner_of = owner_of
+        self._watch_owner = watch_owner
         self._random_bytes = random_bytes
         self._members: Members | None = None
         """None where there are no other nodes."""
@@ -97,18 +120,19 @@ class PlacementGroups:
             borrowing=scheduler.borrowing,
             store=lambda: self.store,
             ask=self._ask_node,
-            end=self.end,
+            end=self._end_groups_of,
             rouse=self.rouse,
         )
         self._awaited: dict[bytes, list[Callable[[], None]]] = {}
-        """By a group that was made here: whom to answer when this node has heard of it."""
+        """By group: whom to answer when this node has heard of its creation or removal."""
         self._looked_up: set[bytes] = set()
         self._ending: set[bytes] = set()
         self._impossible: dict[bytes, float | None] = {}
-        """Groups of drivers here that nobody could hold, since when; None: they were told."""
+        """Drivers here with groups that nobody could hold, since when; None: they were told."""
         self.is_due = False
         """Something has changed: serve() is wanted at once."""
         self._next = self._warn_at = 0.0
+        self._waiting_s = _TICK_S
 
     def join(self, members: Members, membership: Membership) -> None:
         """There may be other nodes from now on."""
@@ -138,7 +162,8 @@ class PlacementGroups:
     def _create(self, process: Process, fields: list[Any], answer: _Answer) -> None:
         group = process.identity + self._random_bytes(GROUP_ID_BYTES - len(process.identity))
         job = bytes.fromhex(self._job_of(process))
-        spec = group_table.read_spec(group, fields, job)
+        owner = self._owner_of(process, _creator(fields[5]) if len(fields) == 6 else b"")
+        spec = group_table.read_spec(group, fields[:5], job, bytes.fromhex(owner))
 
         def took(is_made: Any, error: Exception | None) -> None:
             if error is None and not is_made:
@@ -164,6 +189,17 @@ class PlacementGroups:
             answer(None, error)
 
         self._ask_for_end(group, reason, took)
+
+    def _await(self, process: Process, fields: list[Any], answer: _Answer) -> None:
+        """Answer when this node has heard that another one has created, or removed, a group."""
+        group, is_removed = _group_id(fields[0]), fields[1]
+        is_there = self.table.state(group) != coordinator.REMOVED
+        if is_there != is_removed or self._scheduler.borrowing.groups.gone_of(group):
+            answer(None, None)
+        else:
+            self._awaited.setdefault(group, []).append(
+                partial(self._await, process, fields, answer)
+            )
 
     def _ask_for_end(
         self, group: bytes, reason: str, done: Callable[[Any, Exception | None], None]
@@ -201,8 +237,13 @@ class PlacementGroups:
         resources in units, labels and node) and `problem`: why it can't be placed, or "".
         """
         rows = self.table.rows(wanted)
+        problems: dict[Hashable, str] = {}
         for row in rows:
-            row["problem"] = self._why_impossible(bytes.fromhex(row["group"]))
+            group = bytes.fromhex(row["group"])
+            kind = self.table.kinds.get(group)
+            if kind not in problems:
+                problems[kind] = self._why_impossible(group)
+            row["problem"] = problems[kind]
         return rows
 
     def _get_store(self) -> GroupStore:
@@ -219,17 +260,25 @@ class PlacementGroups:
 
     def _changed(self, is_whole: bool, changes: list[tuple[bytes, bytes | None]]) -> None:
         table, states = self.table, self._scheduler.borrowing.groups
-        touched = set(states.known) | set(table.specs) if is_whole else set()
+        before = sorted(states.known | table.specs.keys()) if is_whole else []
         if is_whole:
             table.clear()
             table.is_read = True
-        touched.update(table.changed(key, value) for key, value in changes)
-        for group in sorted(touched - {b""}):
-            if table.state(group) == coordinator.REMOVED:
+        # In the order of the changes, which is the order in which waiting groups are served.
+        touched = dict.fromkeys([*before, *(table.changed(key, value) for key, value in changes)])
+        touched.pop(b"", None)
+        self.coordination.changed(touched)
+        for group in touched:
+            state = table.state(group)
+            if state == coordinator.REMOVED:
                 reason = f"placement group {group.hex()} was removed"
                 self._is_gone(group, table.removals.get(group, reason))
             else:
                 states.is_there(group)
+                if state != coordinator.PENDING:
+                    self._unpark(group)
+                elif not states.gone_of(group):
+                    self._scheduler.group_pending(group)
             for then in self._awaited.pop(group, ()):
                 then()
         self.is_due = True
@@ -240,12 +289,14 @@ class PlacementGroups:
         if borrowing.groups.gone_of(group):
             return
         borrowing.group_gone(group, reason)
-        self._impossible.pop(group, None)
         self._ending.discard(group)
-        for actor in list(dispatcher.actors.values()):
-            if actor.group == group:
-                cause = error_outcome(errors.ActorPlacementGroupRemovedError(reason))
-                dispatcher.kill(actor.actor, cause, no_restart=True)
+        for actor in list(dispatcher.by_group.get(group, ())):
+            cause = error_outcome(errors.ActorPlacementGroupRemovedError(reason))
+            dispatcher.kill(actor, cause, no_restart=True)
+        self._unpark(group)
+
+    def _unpark(self, group: bytes) -> None:
+        self._scheduler.group_settled(group, self._dispatcher.by_group.get(group, ()))
 
     def gone_elsewhere(self, group: bytes, reason: str) -> None:
         """GROUP_GONE: a node that has lent us workers of a group is about to end them."""
@@ -287,10 +338,12 @@ class PlacementGroups:
         if not self.table.specs and not self.reservations.bundles and not self.is_due:
             self._next = now + _QUIET_S
             return
+        self._waiting_s = _TICK_S if self.is_due else min(_WAITING_S, 2 * self._waiting_s)
         self.is_due = False
         self._open_ready()
-        self._end_groups_of_ended_jobs()
-        self.coordination.tick(now)
+        if self._scheduler.books.runs_work:  # A client's node may not write the table.
+            self._check_owners()
+            self.coordination.tick(now)
         self.reservations.tick(now)
         self._answer_coordinator(None)
         self.coordination.perform()
@@ -298,8 +351,10 @@ class PlacementGroups:
         if now >= self._warn_at:
             self._warn_at = now + _QUIET_S
             self._warn_of_impossible()
-        settled = all(self.table.state(group) == coordinator.CREATED for group in self.table.specs)
-        wait_s = _QUIET_S if settled else _TICK_S
+        machine = self.coordination.machine
+        wait_s = self._waiting_s if self.table.waiting or self.table.removals else _QUIET_S
+        if machine is not None and machine.is_busy:
+            wait_s = _TICK_S
         self._next = now + (_LEAVING_S if self.reservations.leaving() else wait_s)
 
     def _is_usable(self) -> bool:
@@ -401,15 +456,26 @@ class PlacementGroups:
 
     # -- jobs and people -------------------------------------------------------------------------
 
-    def _end_groups_of_ended_jobs(self) -> None:
-        for group, spec in list(self.table.specs.items()):
-            home_is_here = spec.job and node_of(spec.job) == self._node
-            if not home_is_here or spec.job in self._processes.drivers:
-                continue
-            if group not in self.table.removals:
-                self.end(group, "its driver has ended")
+    def _check_owners(self) -> None:
+        """End the groups of dead processes of this node; the coordinator watches owning actors."""
+        for owner in list(self.table.by_owner):
+            if len(owner) == OBJECT_ID_BYTES:
+                if self.coordination.machine is not None:
+                    self._watch_owner(owner.hex())
+            elif node_of(owner) == self._node and owner not in self._processes.by_id:
+                self._end_groups_of(owner, "its driver has ended")
 
-    def end(self, group: bytes, why: str) -> None:
+    def owner_left(self, owner: bytes, why: str) -> None:
+        """A driver, or an actor that owns things, is dead."""
+        if self.coordination.machine is not None:
+            self._end_groups_of(owner, why)
+        self.rouse()
+
+    def _end_groups_of(self, owner: bytes, why: str) -> None:
+        for group in list(islice(self.table.by_owner.get(owner, ()), _ENDS_MAX)):
+            self._end(group, why)
+
+    def _end(self, group: bytes, why: str) -> None:
         """A group ends without anybody's asking: until the table says so, or to be tried again."""
         if group in self._ending:
             return
@@ -422,28 +488,35 @@ class PlacementGroups:
         self._ask_for_end(group, f"placement group {group.hex()} was removed: {why}", took)
 
     def _why_impossible(self, group: bytes) -> str:
-        spec, decided = self.table.specs[group], self.table.decided.get(group)
         if self.table.state(group) not in (coordinator.PENDING, coordinator.RESCHEDULING):
             return ""
-        seats = {} if decided is None else decided.seats
-        placed = {index: seat.node for index, seat in seats.items()}
-        load = self._scheduler.borrowing.table
-        return why_impossible(spec.requests, spec.strategy, load, placed)
+        spec, load = self.table.specs[group], self._scheduler.borrowing.table
+        return why_impossible(spec.requests, spec.strategy, load, self.table.placed(group))
+
+    def waiting(self, job: bytes) -> Iterator[WaitingGroup]:
+        """Yield the oldest kinds of groups that a job waits for."""
+        for groups in islice(self.table.waiting.get(job, {}).values(), _KINDS_MAX):
+            first = next(iter(groups))
+            yield WaitingGroup(
+                self.table.specs[first], self._why_impossible(first), len(groups) - 1
+            )
 
     def _warn_of_impossible(self) -> None:
-        """Tell a driver once that its group waits for nodes that are not there."""
-        now, drivers = self._loop.now, self._processes.drivers
-        for group, spec in self.table.specs.items():
-            if spec.job not in drivers or self._impossible.get(group, now) is None:
-                continue
-            problem = self._why_impossible(group)
-            since = self._impossible.setdefault(group, now) if problem else None
-            if not problem:
-                self._impossible.pop(group, None)
-            elif since is not None and now - since >= _IMPOSSIBLE_S:
-                self._impossible[group] = None
-                lines = [("node", True, _warning(spec, problem))]
-                self._printed.show(spec.job.hex(), lines, option="errors")
+        """Tell a driver, once while any of its groups wait, that no nodes could hold one."""
+        now, before = self._loop.now, self._impossible
+        self._impossible = {}
+        for job in self.table.waiting.keys() & self._processes.drivers.keys():
+            since = before.get(job, now)
+            if since is not None:
+                group = next((each for each in self.waiting(job) if each.problem), None)
+                if group is None:
+                    continue
+                if now - since >= _IMPOSSIBLE_S:
+                    since = None
+                    self._printed.show(
+                        job.hex(), [("node", True, _warning(group))], option="errors"
+                    )
+            self._impossible[job] = since
 
 
 def _said(
@@ -469,12 +542,20 @@ def _bundles(packed: bytes) -> list[list[Any]]:
     return [list(bundle) for bundle in group_table.unpack_spec(packed).bundles]
 
 
-def _warning(spec: GroupSpec, problem: str) -> str:
+def _warning(group: WaitingGroup) -> str:
+    spec = group.spec
     name = f" {spec.name!r}" if spec.name else ""
+    more = f" So do {group.others} more like it." if group.others else ""
     return (
-        f"placement group{name} {spec.group.hex()} waits for nodes that are not there: {problem}."
-        " Ask for less, or add nodes"
+        f"placement group{name} {spec.group.hex()} waits for nodes that are not there:"
+        f" {group.problem}.{more} Ask for less, or add nodes"
     )
+
+
+def _creator(value: Any) -> bytes:
+    if type(value) is not bytes or len(value) not in (0, OBJECT_ID_BYTES):
+        raise errors.RemoteProtocolError("a placement group with a malformed creator")
+    return value
 
 
 def _group_id(value: Any) -> bytes:
@@ -490,6 +571,7 @@ def _ignore(_result: Any, _error: Exception | None) -> None:
 _OPS: dict[str, Callable[[PlacementGroups, Process, list[Any], _Answer], None]] = {
     "create": PlacementGroups._create,
     "remove": PlacementGroups._remove,
+    "await": PlacementGroups._await,
     "find": PlacementGroups._find,
     "rows": PlacementGroups._rows,
 }

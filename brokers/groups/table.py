@@ -7,7 +7,7 @@ Never   writes: see brokers/groups/transactions.py.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from typing import Any
 
 from zray.errors import OptionError, RemoteProtocolError
@@ -19,7 +19,7 @@ from zray.records import frozen
 
 from ..capacity.placement import Request
 from ..capacity.resources import read_request
-from .coordinator import CREATED, PENDING, REMOVED, RESCHEDULING, GroupRecord, Seat
+from .coordinator import CREATED, PENDING, REMOVED, RESCHEDULING, GroupRecord, Seat, discard
 from .plan import STRATEGIES
 
 TERM, SPEC, RECORD, REMOVAL, _NAME = b"e", b"g", b"r", b"x", b"n"
@@ -50,7 +50,8 @@ class GroupSpec:
         namespace: of the session that made it.
         strategy: one of plan.STRATEGIES.
         bundles: [units by resource, label selector] of each.
-        job: the driver it ends with, b"" where it is detached.
+        job: its driver, b"" where it is detached.
+        owner: what it ends with if that is not its driver (brokers/processes/jobs.py).
     """
 
     group: bytes
@@ -59,6 +60,12 @@ class GroupSpec:
     strategy: str
     bundles: tuple[tuple[dict[str, int], dict[str, str]], ...]
     job: bytes
+    owner: bytes = b""
+
+    @property
+    def ends_with(self) -> bytes:
+        """The process or actor whose end removes the group; b"" if it is detached."""
+        return self.owner or self.job
 
     @property
     def requests(self) -> tuple[Request, ...]:
@@ -77,12 +84,13 @@ class GroupSpec:
         return GroupRecord(self.group, self.strategy, self.requests)
 
     def pack(self) -> bytes:
-        """Return the stored form."""
+        """Return the stored form. The owner is an optional last field."""
         bundles = [list(bundle) for bundle in self.bundles]
-        return packb([self.group, self.name, self.namespace, self.strategy, bundles, self.job])
+        fields = [self.group, self.name, self.namespace, self.strategy, bundles, self.job]
+        return packb([*fields, self.owner] if self.owner else fields)
 
 
-def read_spec(group: bytes, fields: object, job: bytes) -> GroupSpec:
+def read_spec(group: bytes, fields: object, job: bytes, owner: bytes) -> GroupSpec:
     """Return what a client asks for in [name, namespace, strategy, bundles, detached], checked.
 
     Raises RemoteProtocolError where it is malformed, OptionError where it makes no sense.
@@ -100,7 +108,9 @@ def read_spec(group: bytes, fields: object, job: bytes) -> GroupSpec:
     if type(bundles) is not list or not 0 < len(bundles) <= BUNDLES_MAX:
         raise OptionError(f"a placement group has 1 to {BUNDLES_MAX} bundles", option="bundles")
     checked = tuple(_read_bundle(bundle) for bundle in bundles)
-    return GroupSpec(group, name, namespace, strategy, checked, b"" if detached else job)
+    if detached:
+        job = owner = b""
+    return GroupSpec(group, name, namespace, strategy, checked, job, b"" if owner == job else owner)
 
 
 def _read_bundle(fields: object) -> tuple[dict[str, int], dict[str, str]]:
@@ -119,9 +129,9 @@ def _read_bundle(fields: object) -> tuple[dict[str, int], dict[str, str]]:
 
 def unpack_spec(packed: bytes) -> GroupSpec:
     """Return what was asked for, of its stored form."""
-    group, name, namespace, strategy, bundles, job = unpackb(packed)
+    group, name, namespace, strategy, bundles, job, *owner = unpackb(packed)
     read = tuple((dict(amounts), dict(selector)) for amounts, selector in bundles)
-    return GroupSpec(group, name, namespace, strategy, read, job)
+    return GroupSpec(group, name, namespace, strategy, read, job, *owner)
 
 
 @frozen
@@ -166,6 +176,12 @@ class GroupTable:
         self.decided: dict[bytes, Decided] = {}
         self.removals: dict[bytes, str] = {}
         """Groups that are to go, and why."""
+        self.by_owner: dict[bytes, dict[bytes, None]] = {}
+        """The groups that are not being removed, by GroupSpec.ends_with."""
+        self.waiting: dict[bytes, dict[Hashable, dict[bytes, None]]] = {}
+        """The groups that lack bundles, oldest first: by job, then by what they ask for."""
+        self.kinds: dict[bytes, Hashable] = {}
+        """The key of each of those groups within its job."""
 
     def clear(self) -> None:
         """All of it is about to be told anew."""
@@ -173,6 +189,9 @@ class GroupTable:
         self.specs.clear()
         self.decided.clear()
         self.removals.clear()
+        self.by_owner.clear()
+        self.waiting.clear()
+        self.kinds.clear()
 
     def changed(self, key: bytes, value: bytes | None) -> bytes:
         """A row is there, is another one, or (None) is gone; returns the group it is of."""
@@ -180,15 +199,44 @@ class GroupTable:
         if kind == TERM:
             self.term = None if value is None else Term(*unpackb(value))
             return b""
+        if kind not in (SPEC, RECORD, REMOVAL):
+            return b""
+        self._unindex(group)
         if kind == SPEC:
             _put(self.specs, group, None if value is None else unpack_spec(value))
         elif kind == RECORD:
             _put(self.decided, group, None if value is None else _unpack_record(value))
-        elif kind == REMOVAL:
-            _put(self.removals, group, None if value is None else value.decode())
         else:
-            return b""
+            _put(self.removals, group, None if value is None else value.decode())
+        self._index(group)
         return group
+
+    def _index(self, group: bytes) -> None:
+        state = self.state(group)
+        if state == REMOVED:
+            return
+        spec = self.specs[group]
+        if spec.ends_with:
+            self.by_owner.setdefault(spec.ends_with, {})[group] = None
+        if state != CREATED:
+            placed = tuple(sorted(self.placed(group).items()))
+            kind = self.kinds[group] = (spec.strategy, packb(spec.bundles), placed)
+            self.waiting.setdefault(spec.job, {}).setdefault(kind, {})[group] = None
+
+    def _unindex(self, group: bytes) -> None:
+        spec = self.specs.get(group)
+        if spec is None:
+            return
+        discard(self.by_owner, spec.ends_with, group)
+        if group in self.kinds:
+            discard(self.waiting[spec.job], self.kinds.pop(group), group)
+            if not self.waiting[spec.job]:
+                del self.waiting[spec.job]
+
+    def placed(self, group: bytes) -> dict[int, NodeId]:
+        """Return the node of each bundle that has one."""
+        decided = self.decided.get(group)
+        return {} if decided is None else {at: seat.node for at, seat in decided.seats.items()}
 
     def state(self, group: bytes) -> str:
         """Return PENDING, CREATED, RESCHEDULING or REMOVED, which is also one that is not here."""

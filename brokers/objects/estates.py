@@ -4,6 +4,7 @@ What    An actor that comes back as it was has references in its state, to objec
         may hold. So the holds of its dead worker go only when the next life has started, or the
         actor is dead; where several such actors shared the worker, when that is so of each. What
         that worker was to make is lost at once: its next life begins it anew.
+        The constructor's arguments are pinned here too, so that they outlive the actor's creator.
 Never   decides whether an actor has another life.
 """
 
@@ -13,6 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, owner_of
+from zray.protocol.specs import ActorSpec
 
 from .directory import ObjectDirectory
 from .sharing import ESTATE
@@ -32,6 +34,19 @@ class Estates:
         """What the journals of actors name that have lived on lost nodes."""
         self._heirs: dict[ProcessId, int] = {}
         """How many actors have not started."""
+        self._arguments: dict[ActorId, list[ObjectId]] = {}
+
+    def pin_arguments(self, actor: ActorId, details: ActorSpec) -> None:
+        """Hold the objects that an actor's constructor needs, until unpin_arguments()."""
+        if pins := details.get("pins"):
+            self._arguments[actor] = pins
+            self._objects.hold(ESTATE, pins)
+            if details["restarts"] and (details["detached"] or details.get("survives") == "node"):
+                self._objects.copies.replicate(pins)  # It may restart after this node is lost.
+
+    def unpin_arguments(self, actor: ActorId) -> list[tuple[ObjectId, int]]:
+        """Return the holds to release for an actor that will not start again."""
+        return [(object_id, 1) for object_id in self._arguments.pop(actor, ())]
 
     def left(self, process: ProcessId, actors: list[ActorId]) -> None:
         """A worker is dead whose actors have another life."""

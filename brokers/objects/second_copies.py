@@ -65,12 +65,16 @@ class SecondCopies:
 
     def want(self, actor: ActorId, question: int, named: Iterable[ObjectId]) -> None:
         """An actor here names objects: nothing may leave it before they are at two nodes."""
+        self._questions.setdefault(actor, deque()).append((question, self.replicate(named)))
+        self._answer()
+
+    def replicate(self, named: Iterable[ObjectId]) -> list[ObjectId]:
+        """Have another node keep the objects that only this one has; return those objects."""
         objects = self._only_here(named)
-        self._questions.setdefault(actor, deque()).append((question, objects))
         for identity in objects:
             self.other.setdefault(identity, b"")
         self._ask(objects)
-        self._answer()
+        return objects
 
     def _only_here(self, named: Iterable[ObjectId]) -> list[ObjectId]:
         """Return those that would be lost with this node, with what they contain."""

@@ -7,8 +7,9 @@ Never   says it twice, or guesses: what another node could run is left to that o
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import Hashable, Iterator, Mapping
+from dataclasses import dataclass
 
 from zray.protocol import link_messages
 from zray.protocol.ids import node_of, object_id
@@ -20,16 +21,21 @@ from . import endless, waiting
 from .parts import Parts
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class _Wait:
-    """Things of one kind that wait; those of one job, name and need are one."""
+    """Things of one kind that wait."""
 
     job: str
     name: str
     needs: tuple[tuple[str, int], ...]
-    identity: bytes = field(compare=False)
-    where: Where = field(compare=False, default=ANYWHERE)
-    count: int = field(compare=False, default=1)
+    identity: bytes
+    where: Where = ANYWHERE
+    count: int = 1
+
+    @property
+    def key(self) -> Hashable:
+        """What is warned of once. Groups, which have no identity, get one warning per job."""
+        return (self.job, self.name, self.needs) if self.identity else self.job
 
 
 class EndlessWaits:
@@ -51,17 +57,20 @@ class EndlessWaits:
             self._endless.look(node.loop.now, ())
             return
         in_time = self._free_in_time()
-        lacking = {
-            wait: short for wait in waits if (short := self._lacking(wait, in_time)) is not None
-        }
-        for wait in self._endless.look(node.loop.now, lacking):
-            assert isinstance(wait, _Wait)
-            self._tell(wait, lacking[wait])
+        lacking: dict[Hashable, tuple[_Wait, list[str]]] = {}
+        for wait in waits:
+            if wait.key not in lacking and (short := self._lacking(wait, in_time)) is not None:
+                lacking[wait.key] = wait, short
+        for key in self._endless.look(node.loop.now, lacking):
+            self._tell(*lacking[key])
 
     def _free_in_time(self) -> dict[str, int]:
         node = self._node
         # An actor without handles ends when what was sent to it has run.
-        ending = {actor.worker for actor in node.dispatcher.actors.values() if actor.unreferenced}
+        actors, hosted = node.dispatcher.actors, node.dispatcher.by_worker.items()
+        ending = {
+            worker for worker, ids in hosted if any(actors[each].unreferenced for each in ids)
+        }
         holders = [
             endless.Holder(
                 worker.grant.amounts,
@@ -123,15 +132,18 @@ class EndlessWaits:
 
     def _groups(self) -> Iterator[_Wait]:
         """Yield the groups that wait; of those no nodes could hold placement_groups.py tells."""
-        for row in self._node.placement_groups.rows():
-            if row["state"] not in ("PENDING", "RESCHEDULING") or row["problem"]:
-                continue
-            needs: dict[str, int] = {}
-            for bundle in row["bundles"]:
-                for name, units in bundle["resources"].items() if not bundle["node"] else ():
-                    needs[name] = needs.get(name, 0) + units
-            name = f"placement group {row['name'] or row['group']}"
-            yield _Wait(row["job"], name, tuple(sorted(needs.items())), b"")
+        groups = self._node.placement_groups
+        for job in groups.table.waiting:
+            for spec, problem, others in groups.waiting(job):
+                placed = groups.table.placed(spec.group)
+                needs: Counter[str] = Counter()
+                for index, (amounts, _labels) in enumerate(spec.bundles):
+                    needs.update({} if index in placed else amounts)
+                if not problem:
+                    name = f"placement group {spec.name or spec.group.hex()}"
+                    yield _Wait(
+                        job.hex(), name, tuple(sorted(needs.items())), b"", count=others + 1
+                    )
 
     def _actors_hold(self, names: list[str]) -> bool:
         return any(
@@ -143,6 +155,23 @@ class EndlessWaits:
 
     # -- what is said ----------------------------------------------------------------------------
 
+    def _advice(self, asked: str, short: list[str]) -> str:
+        if self._actors_hold(short):
+            return (
+                f"what holds {asked} does not end by itself. End an actor that is not needed"
+                " (zray.kill, or drop its handles), let actors that mostly wait ask for less"
+                " (num_cpus=0), or start the node with more"
+            )
+        if waiting.reserving_groups(self._node, short):
+            return (
+                f"placement groups keep {asked} reserved until they are removed. Call"
+                " remove_placement_group() on one that is not needed, or start the node with more"
+            )
+        return (
+            f"the tasks that hold {asked} wait themselves, for this perhaps. Let what they"
+            " wait for ask for less, or start the node with more"
+        )
+
     def _tell(self, wait: _Wait, short: list[str]) -> None:
         node = self._node
         more = f" and {wait.count - 1} more like it" if wait.count > 1 else ""
@@ -151,14 +180,7 @@ class EndlessWaits:
             asked = " and ".join(
                 f"{units / RESOURCE_UNITS:g} {name}" for name, units in wait.needs if name in short
             )
-            advice = (
-                f"what holds {asked} does not end by itself. End an actor that is not needed"
-                " (zray.kill, or drop its handles), let actors that mostly wait ask for less"
-                " (num_cpus=0), or start the node with more"
-                if self._actors_hold(short)
-                else f"the tasks that hold {asked} wait themselves, for this perhaps. Let what they"
-                " wait for ask for less, or start the node with more"
-            )
+            advice = self._advice(asked, short)
         else:
             advice = "ask for less, or add a node that has it"
         text = f"{wait.name}{more} can't begin: {why}; {advice}"

@@ -104,12 +104,15 @@ def _never_met(node: Parts) -> Iterator[str]:
         if why:
             more = f" and {len(actors) - 1} like it" if len(actors) > 1 else ""
             yield f"actor {actors[0].hex()}{more} can't be placed on any node: {why}"
-    for group in node.placement_groups.rows():
-        if group["problem"]:
-            yield (
-                f"placement group {group['group']} waits for nodes that are not there:"
-                f" {group['problem']}"
-            )
+    groups = node.placement_groups
+    for job in groups.table.waiting:
+        for spec, problem, others in groups.waiting(job):
+            if problem:
+                more = f" (so do {others} like it)" if others else ""
+                yield (
+                    f"placement group {spec.group.hex()} waits for nodes that are not there{more}:"
+                    f" {problem}"
+                )
 
 
 def _store(node: Parts) -> Iterator[str]:

@@ -43,12 +43,12 @@ def scheduled(node: Parts, client: bytes, number: int) -> Row | None:
         for position, work in enumerate(worker.outstanding):
             if work.task_class.client == client and _holds(work, number):
                 return _at_worker(node, identity, worker, position, work, number)
-    for shape, queue in scheduler.queues.by_shape.items():
+    for queue in (*scheduler.queues.by_shape.values(), *scheduler.queues.parked.values()):
         ahead = 0
         for work in queue:
             if work.task_class.client == client and _holds(work, number):
                 ahead += number - work.first - work.low
-                total = scheduler.queues.counts[shape]
+                shape, total = work.shape, sum(each.high - each.low for each in queue)
                 why, following = lacking(node, shape.amounts, shape.where)
                 others = f" behind {ahead} of {total} tasks of its kind" if ahead else ""
                 return row(
@@ -108,7 +108,8 @@ def actor(node: Parts, waiting: Actor, state: str) -> Row:
     scheduler = node.scheduler
     why = "its worker is about to be started"
     following: list[list[bytes]] = []
-    for position, claim in enumerate(scheduler.claims):
+    parked = scheduler.books.parked_claims.get(waiting.actor)
+    for position, claim in enumerate(scheduler.claims if parked is None else [parked]):
         if claim.actor == waiting.actor:
             needs = dict(claim.placement)
             for name, units in claim.resources.items():
@@ -248,11 +249,19 @@ def _holders(node: Parts, short: list[str]) -> tuple[str, list[list[bytes]]]:
             continue
         names[_holder_name(node, identity, worker)] += 1
         (blocked if worker.blocked else others).append([node.process, identity, b""])
+    if groups := reserving_groups(node, short):
+        names["a placement group"] = groups
     if not names:
         return "", []
     told = ", ".join(f"{name}" if n == 1 else f"{n} × {name}" for name, n in names.most_common(5))
     more = f"; of these {len(blocked)} wait for others" if blocked else ""
     return f"held by {told}{more}", [*blocked, *others][:_HOLDERS_FOLLOWED_MAX]
+
+
+def reserving_groups(node: Parts, names: list[str]) -> int:
+    """Return how many placement groups have reserved some of these resources at this node."""
+    bundles = node.placement_groups.reservations.bundles.values()
+    return len({each.group for each in bundles if any(map(each.grant.amounts.get, names))})
 
 
 def _holder_name(node: Parts, identity: bytes, worker: WorkerState) -> str:

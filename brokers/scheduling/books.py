@@ -66,6 +66,8 @@ class Books:
         self.classes: dict[tuple[bytes, int], TaskClass] = {}
         self.queues = TaskQueues()
         self.claims: deque[Claim] = deque()
+        self.parked_claims: dict[bytes, Claim] = {}
+        """By actor: the claims in pending placement groups, which scheduling passes skip."""
         self.workers: dict[bytes, WorkerState] = {}
         """Those that are borrowed too."""
         self.idle: dict[Environment, list[WorkerState]] = {}
@@ -119,6 +121,8 @@ class Books:
 
     def withdraw(self, actor: bytes) -> bool:
         """Take back a claim that was not served; returns whether there was one."""
+        if self.parked_claims.pop(actor, None) is not None:
+            return True
         for claim in self.claims:
             if claim.actor == actor:
                 self.claims.remove(claim)
@@ -228,10 +232,11 @@ class Books:
         for worker in self.workers.values():
             name = "blocked" if worker.blocked else worker.state.lower()
             states[name] = states.get(name, 0) + 1
+        parked = chain.from_iterable(self.queues.parked.values())
         return {
-            "queued_tasks": self.queues.task_count,
+            "queued_tasks": self.queues.task_count + sum(work.high - work.low for work in parked),
             "workers": states,
-            "pending_actors": len(self.claims),
+            "pending_actors": len(self.claims) + len(self.parked_claims),
             "running_tasks": sum(
                 bool(worker.outstanding) or worker.state == LEASED
                 for worker in self.workers.values()

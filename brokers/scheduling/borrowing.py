@@ -18,7 +18,7 @@ from zray.protocol.limits import BATCH_TASKS
 
 from ..capacity.load import ALIVE, DRAINING, NodeLoad, estimate_wait_us
 from ..capacity.placement import DEFAULT, MOVE_US, SPREAD, Locality, Where, choose
-from ..processes.jobs import Environment, job_of
+from ..processes.jobs import Environment, ends_with
 from .books import Books
 from .group_states import GroupStates
 from .places import Places
@@ -531,7 +531,7 @@ class Borrowing:
         state.shape = need.shape
         state.idle_since = now
         books.running.setdefault(need.shape, {})[worker] = state
-        if job_of(state.env) in books.ended_jobs and not books.queues.task_count:
+        if ends_with(state.env) in books.ended_jobs and not books.queues.task_count:
             self._give_back(state)
         self._pump()
         if not state.outstanding and worker in self.borrowed:
@@ -588,7 +588,7 @@ class Borrowing:
     def job_ended(self, job: str) -> None:
         """Give back the workers of a job, those that are at work when they have done it."""
         for worker in list(self.borrowed.values()):
-            if worker.pooled and job_of(worker.env) == job:
+            if worker.pooled and ends_with(worker.env) == job:
                 worker.retiring = True
                 if not worker.outstanding:
                     self._give_back(worker)

@@ -21,6 +21,7 @@ from ..capacity.load import read_load
 from ..capacity.resources import read_request
 from ..links.members import Members
 from ..links.membership import Membership
+from ..processes.jobs import ends_with, is_actor_id, job_of
 from ..processes.loop import Loop
 from ..processes.peers import Process, Processes
 from . import work
@@ -234,6 +235,10 @@ class Loans:
 
     def borrow(self, command: work.Borrow) -> None:
         """Ask for a worker."""
+        job, owner = job_of(command.env), ends_with(command.env)
+        if owner != job and (details := self._processes.jobs.get(job)) is not None:
+            actor = bytes.fromhex(owner) if is_actor_id(owner) else None
+            self._members.send(command.node, link_messages.OWNED_JOB, actor, details)
         sent = self._members.send(
             command.node,
             link_messages.BORROW,

@@ -32,6 +32,8 @@ class TaskQueues:
         self.by_shape: dict[Shape, deque[Range]] = {}
         self.counts: dict[Shape, int] = {}
         """Tasks in each queue: the sum of its ranges."""
+        self.parked: dict[bytes, list[Range]] = {}
+        """Each placement group that is pending, with its tasks: scheduling passes skip them."""
         self.cancelled: OrderedDict[tuple[bytes, int], set[int]] = OrderedDict()
         self.begun = 0
         """How often a worker that was idle has got something of them."""
@@ -59,7 +61,7 @@ class TaskQueues:
 
     def all_ranges(self) -> Iterator[Range]:
         """Yield every queued range."""
-        for queue in self.by_shape.values():
+        for queue in (*self.by_shape.values(), *self.parked.values()):
             yield from queue
 
     def add(self, work: Range, *, front: bool = False) -> list[int]:
@@ -76,6 +78,9 @@ class TaskQueues:
 
     def _append(self, work: Range, *, front: bool) -> None:
         shape = work.shape
+        if self.parked and shape.where.group in self.parked:
+            self.parked[shape.where.group].append(work)
+            return
         queue = self.by_shape.get(shape)
         if queue is None:
             queue = self.by_shape[shape] = deque()
@@ -147,6 +152,11 @@ class TaskQueues:
                         queue.insert(at, part)
                     self.counts[shape] -= 1
                     return True
+        for parked in self.parked.values():
+            for at, work in enumerate(parked):
+                if work.holds(client, first, item):
+                    parked[at : at + 1] = work.without([item])
+                    return True
         return False
 
     def remember_cancel(self, client: bytes, first: int, item: int) -> None:
@@ -165,6 +175,8 @@ class TaskQueues:
             kept = deque(work for work in queue if not is_over(work))
             self.by_shape[shape] = kept
             self.counts[shape] = sum(work.high - work.low for work in kept)
+        for parked in filter(None, self.parked.values()):
+            parked[:] = [work for work in parked if not is_over(work)]
 
     def forget_cancels(self, client: bytes) -> None:
         """Forget what a dead process had cancelled."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from zray.protocol.limits import SLOW_WORKER_REST_S
 
-from ..processes.jobs import job_of
+from ..processes.jobs import ends_with
 from .books import Books
 from .work import IDLE, WorkerState
 
@@ -40,7 +40,7 @@ class Resting:
         if worker.process not in self._slow:
             return False
         self._slow.discard(worker.process)
-        if len(self._until) >= self._count_max or job_of(worker.env) in self._books.ended_jobs:
+        if len(self._until) >= self._count_max or ends_with(worker.env) in self._books.ended_jobs:
             return False
         worker.state = IDLE  # And in no pool: nobody finds it.
         worker.shape = None
@@ -53,7 +53,7 @@ class Resting:
         books = self._books
         for process, until in list(self._until.items()):
             worker = books.workers[process]
-            if books.now >= until or job_of(worker.env) == job:
+            if books.now >= until or ends_with(worker.env) == job:
                 del self._until[process]
                 books.put_idle(worker)
                 pool = books.idle[worker.env]

@@ -27,7 +27,7 @@ from zray.protocol.units import CPU
 
 from ..capacity.placement import ANYWHERE, SPREAD, Locality
 from ..capacity.resources import ResourceSet
-from ..processes.jobs import is_plain, job_of
+from ..processes.jobs import ends_with, is_plain, job_of
 from .books import SHAPES_MANY, Books
 from .borrowing import Borrowing
 from .claims import Claims
@@ -306,10 +306,11 @@ class Scheduler:
         if is_free or late or any(claim.was_lost for claim in self.claims):
             self.pump()  # Who holds what they need may have waited for long enough.
         spare = sum(len(pool) for env, pool in self.idle.items() if is_plain(env)) - self.pool_size
-        # Of an ended job only detached actors give work still; its last workers go by and by.
-        self.ended_jobs.intersection_update(job_of(each.env) for each in self.workers.values())
+        if self.ended_jobs:  # The last workers of an ended job go by and by.
+            used = {worker.env for worker in self.workers.values()}
+            self.ended_jobs.intersection_update([*map(job_of, used), *map(ends_with, used)])
         for env, pool in list(self.idle.items()):
-            plain = is_plain(env) and job_of(env) not in self.ended_jobs
+            plain = is_plain(env) and ends_with(env) not in self.ended_jobs
             while pool and now - pool[0].idle_since > idle_s and (spare > 0 or not plain):
                 self._end_idle(pool)
                 spare -= plain
@@ -322,20 +323,20 @@ class Scheduler:
         self.commands.tell(worker.process, messages.EXIT, reason)
 
     def job_ended(self, job: str) -> None:
-        """End the idle workers of a job: nobody else may use what they have imported."""
+        """End the idle workers of a driver or other owner: nobody else may use their imports."""
         self.ended_jobs.add(job)
         self.resting.wake(job)
-        self.books.end(lambda work: work.is_again and job_of(work.shape.env) == job)
+        self.books.end(lambda work: work.is_again and ends_with(work.shape.env) == job)
         for worker in self.workers.values():
-            if worker.state == IDLE and worker.blameless and job_of(worker.env) == job:
+            if worker.state == IDLE and worker.blameless and ends_with(worker.env) == job:
                 # It was to end when what it has submitted is done, and that is over.
                 self.commands.tell(worker.process, messages.EXIT, _JOB_ENDED)
-        for env in [env for env in self.idle if job_of(env) == job]:
+        for env in [env for env in self.idle if ends_with(env) == job]:
             pool = self.idle.pop(env)
             while pool:
                 self._end_idle(pool, _JOB_ENDED)
         self.borrowing.job_ended(job)
-        self.books.drop_shapes(lambda shape: job_of(shape.env) == job)
+        self.books.drop_shapes(lambda shape: ends_with(shape.env) == job)
 
     # -- claims of the dispatcher ----------------------------------------------------------------
 
@@ -347,7 +348,26 @@ class Scheduler:
             if reason:
                 self.borrowing.refuse_claim(claim, reason)
                 return
+            if claim.where.group in self.queues.parked:
+                self.books.parked_claims[claim.actor] = claim
+                return
         self._actor_claims.add(claim)
+
+    def group_pending(self, group: bytes) -> None:
+        """Park the tasks and actors that name this placement group, until group_settled()."""
+        self.queues.parked.setdefault(group, [])
+
+    def group_settled(self, group: bytes, actors: Iterable[bytes]) -> None:
+        """A placement group is ready or gone: queue or refuse its tasks, and these actors of it."""
+        parked = self.queues.parked.pop(group, None)
+        if parked is None:
+            return
+        claims = [self.books.parked_claims.pop(actor, None) for actor in actors]
+        for work in parked:
+            self.queue(work)
+        for claim in filter(None, claims):
+            self.claim(claim)
+        self.pump()
 
     def withdraw(self, actor: bytes) -> bool:
         """Take back a claim that was not served; returns whether there was one."""
@@ -584,7 +604,7 @@ class Scheduler:
         if worker is None or worker.pooled or worker.grant is None:
             return
         worker.pooled = True
-        worker.retiring = spent or job_of(worker.env) in self.ended_jobs
+        worker.retiring = spent or ends_with(worker.env) in self.ended_jobs
         self._free(worker)
         self.pump()
 

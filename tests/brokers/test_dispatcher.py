@@ -53,7 +53,6 @@ class Actors:
         shared: bool = False,
         resources: dict[str, int] | None = None,
         arguments: bytes | None = b"arguments",
-        keeps: bool = False,
         name: str | None = None,
         isolation: str = "",
         **options: Any,
@@ -67,7 +66,6 @@ class Actors:
             "placement": resources or {},
             "resources": resources or {},
             "detached": False,
-            "keeps": keeps,
             **options,
         }
         self.dispatcher.create(OWNER, actor, b"class", details, arguments)
@@ -407,7 +405,7 @@ def test_an_actor_whose_arguments_never_come_is_dead(actors: Actors) -> None:
 
 
 def test_arguments_are_let_go_when_no_start_needs_them_any_more(actors: Actors) -> None:
-    actors.create(A, restarts=1, keeps=True)
+    actors.create(A, restarts=1)
     actors.place(A)
     assert actors.dispatcher.actors[A].arguments == b"arguments"
     actors.dispatcher.worker_died(W1, b"crash")
@@ -415,7 +413,6 @@ def test_arguments_are_let_go_when_no_start_needs_them_any_more(actors: Actors) 
     actors.commands()
     actors.dispatcher.started(W2, A, 1, None)
     assert actors.dispatcher.actors[A].arguments == b""
-    assert actors.commands(TellState) == [TellState(OWNER, A)], "its owner holds what they refer to"
 
 
 def test_actors_of_one_class_have_one_record_of_their_options_where_these_are_equal() -> None:

@@ -98,6 +98,7 @@ HONEST: dict[int, list[Any]] = {
     link_messages.JOB_ENDED: [_job(THEIRS)],
     link_messages.OUTPUT: [_job(OURS), [["worker 7", False, "text"]]],
     link_messages.CODE_WANTED: [bytes(16), _job(OURS)],
+    link_messages.OWNED_JOB: [bytes(16), {"job": _job(THEIRS), "cwd": None, "path": []}],
     link_messages.CODE: [bytes(16), b"code", {"job": _job(THEIRS), "cwd": None, "path": []}],
     link_messages.STORED_AT: [_object(OURS), -1, _process(OURS)],
     link_messages.LOCATE_FOREIGN: [[_object(OURS)], 0],
@@ -144,6 +145,7 @@ HONEST: dict[int, list[Any]] = {
 }
 SPEAKS_FOR_ALL = {
     link_messages.BORROW,  # Of its own number.
+    link_messages.OWNED_JOB,  # The driver and the owner may be of any node.
     link_messages.HOLDS_COUNTED,
     link_messages.ROSTER,  # Who may is told by its key.
     link_messages.RELAY,  # The envelopes say it, and brokers/links/relays.py reads them.

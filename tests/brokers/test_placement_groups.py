@@ -7,25 +7,38 @@ Never   starts a process.
 
 from __future__ import annotations
 
+import itertools
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
 from zray.brokers.capacity.bundles import Accounts
-from zray.brokers.capacity.placement import Request
+from zray.brokers.capacity.placement import Request, Where
 from zray.brokers.dispatching.dispatcher import Dispatcher
+from zray.brokers.groups import coordinator, plan
 from zray.brokers.groups.coordinator import GroupRecord, Seat
 from zray.brokers.groups.placement_groups import PlacementGroups
 from zray.brokers.groups.store import OwnStore
-from zray.brokers.groups.table import RECORD, TERM, GroupSpec, Term, pack_record, spec_key
+from zray.brokers.groups.table import (
+    RECORD,
+    TERM,
+    GroupSpec,
+    Term,
+    pack_record,
+    spec_key,
+    unpack_spec,
+)
 from zray.brokers.groups.transactions import TABLE
 from zray.brokers.processes.peers import Processes
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.brokers.scheduling.work import Run
+from zray.brokers.scheduling.work import Claim, Run
 from zray.errors import ClusterError
 from zray.protocol import link_messages
 from zray.protocol.ids import GROUP_ID_BYTES, node_id, process_id
+from zray.protocol.packing import packb
+from zray.protocol.roles import Role
 
 OWN = node_id(b"ours")
 DRIVER = process_id(OWN, b"prog")
@@ -44,9 +57,12 @@ class World:
         self.processes.driver_joined(self.driver)
         self.answers: list[tuple[Any, Exception | None]] = []
         self.shown: list[str] = []
+        self.watched: set[str] = set()
+        numbers = itertools.count(1)
         post: Any = SimpleNamespace(answer=self._answer)
         printed: Any = SimpleNamespace(show=self._show)
         self.scheduler = Scheduler(self.accounts, pool_size=1, node=OWN)
+        self.dispatcher = Dispatcher(shared_hosts=1)
         self.groups = PlacementGroups(
             OWN,
             self.accounts,
@@ -54,10 +70,12 @@ class World:
             post=post,
             processes=self.processes,
             scheduler=self.scheduler,
-            dispatcher=Dispatcher(shared_hosts=1),
+            dispatcher=self.dispatcher,
             printed=printed,
             job_of=lambda process: process.identity.hex(),
-            random_bytes=lambda count: bytes(count - 1) + b"1",
+            owner_of=lambda process, creator: (creator or process.identity).hex(),
+            watch_owner=self.watched.add,
+            random_bytes=lambda count: next(numbers).to_bytes(count),
         )
 
     def _answer(self, _process: Any, value: Any, error: Exception | None) -> None:
@@ -123,6 +141,89 @@ def test_a_driver_is_told_once_that_no_node_can_hold_its_group(world: World) -> 
     assert world.state_of(group) == "PENDING"
     (line,) = world.shown
     assert group.hex() in line
+
+
+def test_a_group_that_an_actor_owns_outlives_the_driver_and_ends_with_the_actor(
+    world: World,
+) -> None:
+    actor = DRIVER + bytes(8)
+    group = world.ask("create", "", "", "PACK", [[{"CPU": ONE}, {}]], False, actor)
+    world.processes.leave(DRIVER)
+    world.groups.owner_left(DRIVER, "its driver has ended")
+    world.passes(1.0)
+    assert world.state_of(group) == "CREATED"
+    assert world.watched == {actor.hex()}
+    world.groups.owner_left(actor, "the actor that owns it has ended")
+    world.passes(1.0)
+    assert world.state_of(group) == "gone"
+
+
+def test_a_stored_group_without_an_owner_ends_with_its_driver() -> None:
+    stored = packb([GROUP, "name", "space", "PACK", [[{"CPU": ONE}, {}]], DRIVER])
+    spec = unpack_spec(stored)
+    assert (spec.ends_with, spec.pack()) == (DRIVER, stored)
+
+
+@pytest.mark.parametrize("are_alike", [True, False])
+def test_waiting_groups_are_planned_once_and_again_only_when_resources_are_freed(
+    world: World, monkeypatch: pytest.MonkeyPatch, are_alike: bool
+) -> None:
+    plans = Mock(wraps=plan.plan)
+    monkeypatch.setattr(plan, "plan", plans)
+    monkeypatch.setattr(coordinator, "plan", plans)
+    groups = [world.create(2)]
+    world.passes(1.0)
+    for index in range(300):
+        bundle = {"CPU": 2 * ONE if are_alike else 2 * ONE - index}
+        groups.append(world.ask("create", "", "", "PACK", [[bundle, {}]], False))
+        world.groups.serve()
+    assert plans.call_count < 2 * len(groups)
+
+    plans.reset_mock()
+    world.passes(10.0)
+    # What remains is the search for groups that no node could hold, among the oldest few.
+    assert all(call.kwargs.get("by_total") for call in plans.call_args_list)
+    assert plans.call_count < 200
+
+    plans.reset_mock()
+    for group in groups[:5]:
+        assert world.state_of(group) == "CREATED", "groups are served in the order of creation"
+        world.ask("remove", group)
+        world.passes(0.5)
+    assert sum(not call.kwargs.get("by_total") for call in plans.call_args_list) == 5
+
+
+def test_actors_in_a_pending_group_are_left_out_of_scheduling_until_it_is_ready(
+    world: World,
+) -> None:
+    first, second = world.create(2), world.create(2)
+    world.passes(1.0)
+    claim = Claim(b"actor", {}, {}, (), where=Where(group=second))
+    world.dispatcher.by_group[second] = {claim.actor: None}
+    world.scheduler.claim(claim)
+    assert not world.scheduler.claims
+    assert world.scheduler.statistics()["pending_actors"] == 1
+    world.ask("remove", first)
+    world.passes(1.0)
+    assert list(world.scheduler.claims) == [claim]
+
+
+def test_many_groups_that_no_node_can_hold_cost_one_warning(world: World) -> None:
+    for cpus in (3, 3, 4, 3):
+        world.create(cpus)
+    world.passes(5.0)
+    (line,) = world.shown
+    assert "2 more like it" in line
+
+
+def test_a_client_with_the_lowest_id_does_not_keep_a_node_from_coordinating(world: World) -> None:
+    group = world.create(1)
+    client = SimpleNamespace(node=node_id(b"aaaa"), role=Role.CLIENT)
+    members: Any = {}
+    membership: Any = SimpleNamespace(living={client.node: client})
+    world.groups.join(members, membership)
+    world.passes(1.0)
+    assert world.state_of(group) == "CREATED"
 
 
 def test_among_others_nobody_can_ask_before_the_gcs_is_found(world: World) -> None:

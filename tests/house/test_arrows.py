@@ -31,7 +31,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("zray.current",),
     (
         *("zray.actor", "zray.api", "zray.context", "zray.remote_*", "zray.signatures"),
-        *("zray.state", "zray.trace", "zray.why", "zray.dag"),
+        *("zray.state", "zray.trace", "zray.why", "zray.dag", "zray.delegation"),
         *("zray.method_arguments", "zray.dynamic_returns", "zray.logging_config"),
     ),
     ("zray.embedding*",),

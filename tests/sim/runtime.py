@@ -295,8 +295,9 @@ class SimRuntime(SimProcess):
         session.references.created(number)
         filled = record.pack() if session.resolver.resolve_now(record, slots, actor) else None
         if keep:
-            details["keeps"] = True
-            session.actors.keep(route, keep, details["restarts"])
+            for each in keep:
+                session.references.share(each.key)
+            details["pins"] = [each.id for each in keep]
         creation = (messages.CREATE_ACTOR, actor, self.code("A"), details, filled)
         if details["name"] is None:
             session.outbox.call(*creation)
@@ -304,7 +305,7 @@ class SimRuntime(SimProcess):
             yield from self._create_named(route, number, creation)
         ref = SimRef(self, number)
         if filled is None:
-            session.arguments_later(route, record, slots)
+            session.arguments_later(route, record, slots, keep)
         self.submitted()
         return SimHandle(ref, route)
 
@@ -314,7 +315,6 @@ class SimRuntime(SimProcess):
             yield from self.request(*creation)
         except SimError:
             self.session.actors.routes.pop(route.actor, None)
-            self.session.actors.keeping.discard(route.actor)
             self.references.garbage.append(number)
             raise
 

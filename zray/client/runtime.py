@@ -9,7 +9,7 @@ from __future__ import annotations
 import pickle
 import sys
 import time
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -283,6 +283,12 @@ class Runtime(Gets):
 
     # -- actors ------------------------------------------------------------------------------
 
+    @property
+    def actor_id(self) -> bytes:
+        """The actor whose code runs in the calling thread; b"" outside of actors."""
+        execution = None if self.execution is None else self.execution()
+        return b"" if execution is None else execution.place.actor_id
+
     @whole
     def create_actor(
         self,
@@ -290,7 +296,7 @@ class Runtime(Gets):
         details: ActorSpec,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        keep: object,
+        keep: Sequence[ObjectRef[Any]],
     ) -> tuple[ObjectRef[Any], ActorRoute]:
         """Ask the node for an actor; raises NameTakenError where its name is taken."""
         self.refuse_reentry()
@@ -303,13 +309,14 @@ class Runtime(Gets):
             actor = object_id(self.process, number)
             route = session.actors.route(actor, details["pending"])
             route.watched = True
-            if packed.keep:
-                details = {**details, "keeps": True}  # The node says when it has started.
-                session.actors.keep(route, (keep, packed.keep), details["restarts"])
-            else:
-                route.keep = keep
             session.references.created(number)
             data = record.pack() if session.resolver.resolve_now(record, ref_args, actor) else None
+            if pinned := [*keep, *packed.keep]:
+                for each in pinned:
+                    session.references.share(each.key)
+                details = {**details, "pins": [each.id for each in pinned]}
+            if self.actor_id:
+                details = {**details, "creator": self.actor_id}
             creation = (messages.CREATE_ACTOR, actor, class_id, details, data)
             if details["name"] is None:
                 session.outbox.call(*creation)
@@ -320,7 +327,7 @@ class Runtime(Gets):
             self.origins.called(number, details["class"], taken)
         if data is None:
             with self.lock:
-                session.arguments_later(route, record, ref_args)
+                session.arguments_later(route, record, ref_args, pinned)
         self.submitted()
         return ref, route
 
@@ -330,7 +337,6 @@ class Runtime(Gets):
         except BaseException:
             with self.lock:
                 self.session.actors.routes.pop(route.actor, None)
-                self.session.actors.keeping.discard(route.actor)
             # After a Ctrl-C the node may be making it: nobody will ever have a handle of it.
             self.garbage.append(number)
             raise

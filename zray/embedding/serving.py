@@ -68,7 +68,7 @@ def serve(
     }
     identity = service.offer(value)
     try:
-        ref, route = runtime.create_actor(identity, details, (), {}, keep=None)
+        ref, route = runtime.create_actor(identity, details, (), {}, keep=())
     except BaseException:
         service.withdraw(identity)
         raise

@@ -146,7 +146,7 @@ _ROWS = (
     Option(
         "lifetime", '"detached" or "non_detached"', {"actor": "non_detached"},
         checks.one_of("detached", "non_detached"),
-        "A detached actor outlives its driver and lasts until it is killed.",
+        "A detached actor outlives its driver, with all that it creates, until it is killed.",
     ),
     # What it returns.
     Option(

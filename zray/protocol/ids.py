@@ -16,10 +16,10 @@ GROUP_ID_BYTES = 16
 TASK_NUMBER_BITS = 40
 _INDEX_BYTES = 3
 TASK_NUMBER_MAX = (1 << TASK_NUMBER_BITS) - 1
-DEAD_INCARNATION = 1 << 30
-"""The incarnation that messages give a dead actor: higher than that of any living one."""
 JOB_VARIABLE = "ZRAY_JOB_ID"
 """Of a worker's environment: the job it serves, the id of its driver in hex."""
+OWNER_VARIABLE = "ZRAY_OWNER_ID"
+"""Of a worker's environment, if its work outlives the driver: the id of the owner in hex."""
 
 ProcessId = bytes
 ObjectId = bytes

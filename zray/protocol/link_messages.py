@@ -537,6 +537,15 @@ CODE = _row(
     speaks=code_speaks,
     fenced=False,
 )
+OWNED_JOB = _row(
+    147,
+    "OWNED_JOB",
+    _NODES,
+    {"owner": or_none(is_object), "job": is_job_details},
+    "Precedes a BORROW for work that outlives its driver: the actor that owns the work, and where"
+    " its job imports from. The driver's node and the GCS may have forgotten the job.",
+    fenced=False,
+)
 STORED_AT = _row(
     126,
     "STORED_AT",

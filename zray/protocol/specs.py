@@ -67,7 +67,8 @@ ActorSpec = TypedDict(
         "survives": NotRequired[str | None],
         "learns": NotRequired[Sequence[str]],  # As TaskSpec.auto_resources.
         "data_only": NotRequired[bool],
-        "keeps": NotRequired[bool],  # The creator holds references until the actor has started.
+        "pins": NotRequired[list[bytes]],  # The objects that the node holds for the constructor.
+        "creator": NotRequired[bytes],  # The actor that creates this one; the node removes it.
         "gpus": NotRequired[list[str]],  # Added by the node that starts the actor.
     },
 )

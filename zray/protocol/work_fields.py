@@ -201,6 +201,7 @@ def _is_learnt(value: Any) -> bool:
     return type(value) is list and len(value) <= 2 and all(each in (CPU, MEMORY) for each in value)
 
 
+_is_objects = list_of(is_object)
 _ACTOR_DETAILS: dict[str, Check] = {
     "name": or_none(is_text),
     "namespace": or_none(is_text),
@@ -222,6 +223,8 @@ def is_actor_details(details: Any) -> bool:
         and all(name in details and check(details[name]) for name, check in _ACTOR_DETAILS.items())
         and is_where(details.get("where"))
         and _is_learnt(details.get("learns", []))
+        and _is_objects(details.get("pins", []))
+        and ("creator" not in details or is_object(details["creator"]))
         and (details["isolation"] != "service" or _is_served(details))
     )
 

@@ -16,7 +16,6 @@ from typing import Any
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.ids import (
-    DEAD_INCARNATION,
     NODE_PREFIX_BYTES,
     TASK_NUMBER_MAX,
     ActorId,
@@ -36,7 +35,7 @@ from zray.signals.steps import at_once, called, run_all
 
 from .outbox import Outbox
 from .references import Key, References
-from .routes import ALIVE, CALLS_TOGETHER, CALLS_TOGETHER_FAR, DEAD, ActorCall, ActorRoute
+from .routes import CALLS_TOGETHER, CALLS_TOGETHER_FAR, DEAD, ActorCall, ActorRoute
 
 _ALL = slice(None)
 _ARGUMENTS = 4  # Of a CALL row: actor, number, method, returns, arguments.
@@ -58,8 +57,6 @@ class ActorCalls:
         self.by_number: dict[int, ActorRoute] = {}
         self.cancelled: dict[int, bytes] = {}
         """Of calls that their workers were asked to end: what they come to if the worker dies."""
-        self.keeping: set[ActorId] = set()
-        """Actors whose pinned arguments an expected ACTOR_STATE releases; the inbox is read."""
         self.behind: set[ProcessId] = set()
         """Processes elsewhere that do not keep up: calls to them wait here until they do."""
         self.placeless: dict[ActorId, ActorRoute] = {}
@@ -71,13 +68,6 @@ class ActorCalls:
         if route is None:
             route = self.routes[actor] = ActorRoute(actor, pending_calls_max)
         return route
-
-    def keep(self, route: ActorRoute, what: object, restarts: int) -> None:
-        """Keep what the arguments of an actor of ours refer to until no start needs it."""
-        route.keep = what
-        route.restarts = restarts
-        if restarts == 0:
-            self.keeping.add(route.actor)
 
     def call(self, route: ActorRoute, call: ActorCall) -> None:
         """Add a call; one without arguments yet (None) holds back those behind it."""
@@ -372,9 +362,6 @@ class ActorCalls:
             self.references.actor_died(actor, cause, told=bool(route.pending))
             self._died(route, cause)
             return
-        if state == ALIVE and 0 <= route.restarts <= incarnation:
-            route.keep = None
-            self.keeping.discard(actor)
         if incarnation <= route.over:
             return
         if process is not None and endpoint is not None and process != route.process:
@@ -403,8 +390,6 @@ class ActorCalls:
         route = self.routes.get(actor)
         if route is not None:
             route.over = max(route.over, incarnation)
-            if incarnation == DEAD_INCARNATION:
-                self.keeping.add(actor)  # The ACTOR_STATE in the inbox releases its arguments.
             if route.incarnation <= incarnation:
                 self._leave(route)
 
@@ -466,8 +451,6 @@ class ActorCalls:
         route.process, route.cause, route.outgoing = None, cause, []
         self._look_for_place(route)
         route.unready.clear()
-        route.keep = None
-        self.keeping.discard(route.actor)
         for number in list(route.pending):
             self._fail(route, number, cause)
         # Who has a handle has the route: whoever gets one later asks the node again.

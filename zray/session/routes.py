@@ -54,7 +54,6 @@ class ActorRoute:
         "has_order",
         "incarnation",
         "is_journaled",
-        "keep",
         "outgoing",
         "over",
         "overtaker",
@@ -63,7 +62,6 @@ class ActorRoute:
         "pending_calls_max",
         "process",
         "resent",
-        "restarts",
         "state",
         "together",
         "together_min",
@@ -82,10 +80,6 @@ class ActorRoute:
         self.over = -1
         """Its last life that has certainly ended. News of that one may come later still."""
         self.cause = b""
-        self.keep: object = None
-        """What the constructor's arguments refer to, until no start needs them any more."""
-        self.restarts = -1
-        """How often it may restart, where this process has made it; -1: always."""
         self.pending_calls_max = pending_calls_max
         self.data_only = False
         """It takes calls whose arguments are data (zray/client/data_calls.py)."""

@@ -60,7 +60,7 @@ class Session:
         # What was dropped unread may hold much memory, and nobody will ever wait for it.
         self.served: tuple[Sized, ...] = (
             *(resolver.waiting, self.callbacks, self.references.publish, self.references.dropped),
-            *(self.actors.keeping, self.actors.placeless, self.actors.behind),
+            *(self.actors.placeless, self.actors.behind),
             *(self.tasks.leases.waiting, self.lost),
         )
         """Where anything lies, something moves only if somebody reads the inbox soon."""
@@ -188,11 +188,13 @@ class Session:
         if here:
             at_once(partial(watch.arrived.extend, here), partial(awaited.difference_update, here))
 
-    def arguments_later(self, route: ActorRoute, record: ArgumentRecord, ref_args: RefArgs) -> None:
+    def arguments_later(
+        self, route: ActorRoute, record: ArgumentRecord, ref_args: RefArgs, keep: object = None
+    ) -> None:
         """Send the arguments of an actor that the node knows of as soon as they are here."""
 
         # What it waits for must come even where the actor is killed meanwhile: hence the default.
-        def complete(arguments: bytes, _keep: object = route.keep) -> None:
+        def complete(arguments: bytes, _keep: object = keep) -> None:
             self.outbox.call(messages.ACTOR_ARGUMENTS, route.actor, arguments, b"")
 
         def fail(found: bytes) -> None:

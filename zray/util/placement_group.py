@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import zray
 from zray import current, errors
 from zray.client.groups import bundles_of
+from zray.delegation import call_on_a_node
 from zray.options.checks import WrongValueError, amount
 from zray.options.placement import label_selector
 from zray.options.timeout import seconds
@@ -150,7 +151,8 @@ def placement_group(
         strategy: "PACK" (few nodes) or "SPREAD" (many), as far as there is room; "STRICT_PACK"
             (one node) or "STRICT_SPREAD" (a node each), or it waits.
         name: get_placement_group() finds it by this, in the namespace of the session.
-        lifetime: "detached": it stays when its driver ends; None: it does not.
+        lifetime: "detached": it stays until it is removed; None: it ends with its driver, or with
+            the detached actor that has created it.
         bundle_label_selector: labels that each bundle's node must have, as in label_selector.
 
     Raises:
@@ -177,7 +179,17 @@ def placement_group(
     runtime = current.runtime()
     detached = lifetime == "detached"
     fields = [name, runtime.namespace, strategy, rows, detached]
-    return PlacementGroup(runtime.request(messages.GROUP, "create", fields))
+    return PlacementGroup(_change("create", [*fields, runtime.actor_id]))
+
+
+def _change(op: str, fields: list[Any]) -> Any:
+    """Create or remove a group, and return once this process's node knows of the change."""
+    runtime = current.runtime()
+    if not runtime.is_elsewhere:
+        return runtime.request(messages.GROUP, op, fields)
+    created = call_on_a_node(f"{op}_placement_group", _change, op, fields)
+    runtime.request(messages.GROUP, "await", [created or fields[0], op == "remove"])
+    return created
 
 
 def _units(bundle: Mapping[str, float]) -> dict[str, int]:
@@ -208,7 +220,7 @@ def remove_placement_group(placement_group: PlacementGroup) -> None:
     get() of their results raises TaskPlacementGroupRemovedError, calls of its actors
     ActorPlacementGroupRemovedError. A group that is gone already is no error.
     """
-    current.runtime().request(messages.GROUP, "remove", [placement_group.id])
+    _change("remove", [bytes(placement_group.id)])
 
 
 def get_placement_group(placement_group_name: str) -> PlacementGroup:

@@ -417,13 +417,11 @@ def test_what_has_arrived_of_several_returns_stays(client: Client) -> None:
     assert client.results == {number: ONE, SECOND + number: DIED}
 
 
-def test_a_dead_actor_refuses_at_once_and_forgets_its_arguments(client: Client) -> None:
-    client.route.keep = object()
+def test_a_dead_actor_refuses_at_once(client: Client) -> None:
     early = client.call()
     client.calls.state_changed(ACTOR, DEAD, None, None, 1 << 30, DIED)
     late = client.call()
     assert client.results == {early: DIED, late: DIED}
-    assert client.route.keep is None
     assert not client.calls.routes
 
 
