@@ -27,10 +27,13 @@ SHORT_TMP = Path("/tmp") if Path("/tmp").is_dir() else Path(tempfile.gettempdir(
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add --seed, for the simulation, and --every-fault."""
+    """Add --seed, for the simulation, --every-fault and --elsewhere."""
     parser.addoption("--seed", type=int, default=None, help="replay one seed of tests/sim")
     parser.addoption(
         "--every-fault", action="store_true", help="tests/faults: each call in turn, no sample"
+    )
+    parser.addoption(
+        "--elsewhere", action="store_true", help="the fixture `node` connects by zray://, always"
     )
 
 
@@ -42,6 +45,8 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     # Here and not in tests/cluster: pytest reads that folder's conftest too late for a mark.
     config.addinivalue_line("markers", "node(**options): of init() for the fixtures of that name")
+    config.addinivalue_line("markers", "any_driver: `node` is embedded, then reached by zray://")
+    config.addinivalue_line("markers", "on_the_node(reason): left out for a zray:// driver")
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:

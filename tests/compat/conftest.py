@@ -1,6 +1,7 @@
 """Programs that people have, each on one node and on three.
 
 What    nodes: one node, or three of which the driver's runs nothing; what a test calls goes there.
+        With --elsewhere, the driver connects to the three by zray:// instead.
 Never   starts nodes for one test alone: all tests of a module share them.
 """
 
@@ -14,7 +15,14 @@ import zray
 from zray.testing import Cluster
 
 
-@pytest.fixture(scope="module", params=["one node", "three nodes"], autouse=True)
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Choose the nodes and the role of the driver."""
+    is_elsewhere = metafunc.config.getoption("--elsewhere")
+    kinds = ["elsewhere"] if is_elsewhere else ["one node", "three nodes"]
+    metafunc.parametrize("nodes", kinds, indirect=True, scope="module")
+
+
+@pytest.fixture(scope="module", autouse=True)
 def nodes(request: Any) -> Iterator[None]:
     """Connect this process to one node, then to three."""
     # Workers that unit tests have made in this process have set it.
@@ -26,5 +34,8 @@ def nodes(request: Any) -> Iterator[None]:
     with Cluster() as made:
         for cpus in (0, 2, 2):
             made.add_node(num_cpus=cpus)
-        with zray.init(made.address, namespace="compat"):
+        where: dict[str, Any] = {"address": made.address}
+        if request.param == "elsewhere":
+            where = {"address": f"zray://{made.nodes[0].address}", "keys": made.keys}
+        with zray.init(**where, namespace="compat"):
             yield
