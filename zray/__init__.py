@@ -15,6 +15,7 @@ What    The public names, imported when first used, so that `import zray` costs 
             signatures         (.pyi) what type checkers see
             records            classes for plain data
             delegation         tasks that act for a driver connected by zray://
+            _syscalls          system calls that a Python build may lack
             dag                graphs of calls that run later: f.bind()
             method_arguments   what the methods of an actor take
             dynamic_returns    one ref for all that a generator yields

@@ -507,6 +507,14 @@ class ActorHandle:
 
     __class_getitem__: Any = classmethod(GenericAlias)
 
+    _runtime: Runtime
+    _ref: ObjectRef[Any]
+    """An actor is counted like an object: its handles are references to its id."""
+    _class_name: str
+    _specs: Mapping[str, Sequence[Any]]
+    _route: ActorRoute
+    _packed: bytes | None = None
+
     def __init__(
         self,
         runtime: Runtime,
@@ -515,14 +523,11 @@ class ActorHandle:
         specs: Mapping[str, Sequence[Any]],
         route: ActorRoute,
     ) -> None:
-        self._runtime = runtime
-        # An actor is counted like an object: its handles are references to its id.
-        self._ref = ref
-        self._class_name = class_name
-        self._specs = specs
-        self._route = route
+        # Through __dict__, because __setattr__ would double the cost of receiving a handle.
+        self.__dict__.update(
+            _runtime=runtime, _ref=ref, _class_name=class_name, _specs=specs, _route=route
+        )
         route.class_name = class_name
-        self._packed: bytes | None = None
 
     @property
     def _actor_id(self) -> bytes:
@@ -536,13 +541,28 @@ class ActorHandle:
     def __getattr__(self, name: str) -> ActorMethod:
         spec: Any = self.__dict__.get("_specs", {}).get(name) or _SYSTEM_METHODS.get(name)
         if spec is None:
-            raise AttributeError(
-                f"actor class {self.__dict__.get('_class_name')} has no method {name!r}"
-            )
+            text = f"actor class {self.__dict__.get('_class_name')} has no method {name!r}"
+            raise AttributeError(text if name[:1] == "_" else f"{text}: {self._advice(name)}")
         # Found in __dict__ from the next time on: 1 us less a call.
         made = ActorMethod(self._runtime, self._ref, self._route, name, *spec)
         self.__dict__[name] = made
         return made
+
+    def _advice(self, name: str) -> str:
+        from difflib import get_close_matches
+
+        if similar := get_close_matches(name, self._specs, n=1):
+            return f"did you mean {similar[0]!r}?"
+        return "a handle cannot read attributes of its actor; add a method that returns it"
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # Libraries tag handles with private names, and tests replace methods with mocks.
+        if not name.startswith("_") and name not in self._specs:
+            raise AttributeError(
+                f"setting {name!r} on a handle would not reach the actor: add a method to"
+                f" {self._class_name} that sets it"
+            )
+        super().__setattr__(name, value)
 
     def __reduce__(self) -> tuple[Any, ...]:
         self._ref.escape()

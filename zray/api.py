@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 from zray import errors
 from zray.current import init, is_initialized, runtime, runtime_if_ready, shutdown
 from zray.options.timeout import seconds
+from zray.protocol import messages
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
 from zray.serialization.blob import Snapshot
 
@@ -240,10 +241,10 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
     found = named_handle(name, namespace)
     if found is None:
         where = runtime().namespace if namespace is None else namespace
+        question = {"name": name, "namespace": where}
+        why = runtime().request(messages.INSPECT, "missing_actor", question)
         raise errors.ActorNotFoundError(
-            f"Failed to look up actor with name {name!r} in namespace {where!r}: it was not made,"
-            " has ended, or lives in another namespace (zray.util.list_named_actors("
-            "all_namespaces=True) shows all)",
+            f"Failed to look up actor with name {name!r} in namespace {where!r}: {why}",
             name=name,
             namespace=where,
         )

@@ -25,6 +25,7 @@ from ..capacity.resources import Grant, read_request
 from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, SHARED_HOST, Environment
 from ..processes.outbox import Outbox
 from ..scheduling.work import Claim, Kill
+from .recent_names import RecentNames
 from .shared_hosts import HostKind, SharedHosts
 
 PENDING, STARTING, ALIVE, RESTARTING, DEAD = "PENDING", "STARTING", "ALIVE", "RESTARTING", "DEAD"
@@ -238,6 +239,7 @@ class Dispatcher:
         self.commands: Outbox[Command] = Outbox()
         self.dead: OrderedDict[ActorId, Death] = OrderedDict()
         """The most recent dead actors."""
+        self.recent_names = RecentNames()
         self.claiming: set[ActorId] = set()
         """Dead actors whose names may still be taken."""
         self._latest_details: dict[bytes, ActorSpec] = {}
@@ -270,6 +272,8 @@ class Dispatcher:
 
     def _add(self, actor: Actor) -> None:
         self.actors[actor.actor] = actor
+        if name := actor.details["name"]:
+            self.recent_names.add(name, actor.details.get("namespace") or "", actor.actor)
         if group := actor.group:
             self.by_group.setdefault(group, {})[actor.actor] = None
 

@@ -377,6 +377,24 @@ def _jobs(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
     ]
 
 
+def _missing_actor(node: Parts, arguments: dict[str, Any]) -> str:
+    """Explain why get_actor() has found no actor, from the actors that this node has managed."""
+    dispatcher, wanted = node.dispatcher, arguments["namespace"]
+    holders = dispatcher.recent_names.holders(arguments["name"])
+    living = [namespace for namespace, actor in holders.items() if actor in dispatcher.actors]
+    if living and wanted not in holders:
+        return f"it lives in another namespace: pass namespace={living[-1]!r}"
+    advice = 'An actor outlives its handles and its driver only with lifetime="detached"'
+    latest = holders.get(wanted) or next(reversed(list(holders.values())), b"")
+    if death := dispatcher.dead.get(latest):
+        cause = death.cause if isinstance(death.cause, str) else "it exited, or its __init__ failed"
+        return f"it has ended ({cause}). {advice}"
+    return (
+        "this node knows no actor of that name; zray.util.list_named_actors(all_namespaces=True)"
+        f" shows those of the cluster. {advice}"
+    )
+
+
 _QUESTIONS: dict[str, Callable[[Parts, dict[str, Any]], Any]] = {
     "status": _status,
     "nodes": _nodes,
@@ -384,6 +402,7 @@ _QUESTIONS: dict[str, Callable[[Parts, dict[str, Any]], Any]] = {
     "totals": _totals,
     "cluster": _cluster,
     "actors": _actors,
+    "missing_actor": _missing_actor,
     "workers": _workers,
     "tasks": _tasks,
     "objects": _objects,

@@ -123,3 +123,21 @@ def test_an_async_shutdown_hook_runs_on_the_loop_of_its_actor(tmp_path, options,
         del service
     wait_until(lambda: zray.get(zray.put(1)) and (tmp_path / "closed").exists())
     assert (tmp_path / "closed").read_text() == "7 True"
+
+
+def test_get_actor_says_why_it_finds_none():
+    def why(name):
+        try:
+            zray.get_actor(name)
+        except exceptions.ActorNotFoundError as error:
+            return str(error)
+        return ""
+
+    assert "knows no actor of that name" in why("never")
+    elsewhere = actor_class(name="far", namespace="other").remote()
+    assert why("far").endswith("pass namespace='other'")
+    del elsewhere
+    zray.get(actor_class(name="dropped").remote().current.remote())
+    wait_until(lambda: zray.get(zray.put(1)) and why("dropped"))
+    assert "its last handle was dropped" in why("dropped")
+    assert 'lifetime="detached"' in why("dropped")

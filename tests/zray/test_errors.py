@@ -352,7 +352,7 @@ def test_an_exception_that_takes_each_field_for_granted_has_a_traceback(kind: An
             raise error
         text = user_traceback(caught.value)
         assert "raise error" in text
-        assert "boom" in text.splitlines()[-1]
+        assert f"{type(error).__name__}: boom" in text
 
 
 def test_an_internal_error_tells_its_story_and_whose_bug_it_is() -> None:

@@ -23,6 +23,7 @@ from zray import errors
 from zray.cli import joining, new_cluster
 from zray.cli.leftovers import node_directories
 from zray.host import node_directory
+from zray.host.node_release import other_release
 from zray.launch import configuration, node_address, places
 from zray.protocol.limits import SHUTDOWN_GRACE_S
 from zray.protocol.units import MEMORY, STORE
@@ -261,6 +262,8 @@ def _end(where: str, *, force: bool) -> tuple[dict[str, Any], str]:
         os.kill(pid, signal.SIGTERM)
         if not _await_end(where, processes, _FORCE_AFTER_S):
             os.kill(pid, signal.SIGKILL)
+    elif other_release(where):
+        os.kill(pid, signal.SIGTERM)  # Every release shuts down in good order at this signal.
     else:
         _ask_to_stop(where)
     if not _await_end(where, processes):

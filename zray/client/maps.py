@@ -96,7 +96,7 @@ class MapEncoder:
         encoded = arguments.encoded
         if encoded.nbytes > INLINE_BYTES_MAX:
             stored = [self._stored_copy(buffer, may_change) for buffer in encoded.buffers]
-            if any(stored):
+            if any(each is not None for each in stored):
                 arguments.encoded = blob.with_stored_buffers(encoded, stored)
         record = arguments.place(runtime, self._slab, is_task=True)
         if self._room_bytes <= 0 or len(self.chunks[-1].calls) >= BATCH_TASKS_MAX:

@@ -174,7 +174,8 @@ def pickled(value: Any) -> Encoded:
 def with_stored_buffers(encoded: Encoded, stored: Sequence[Any]) -> Encoded:
     """Replace buffers of a pickled value by references to stored copies; None keeps a buffer."""
     pairs = zip(stored, encoded.buffers, strict=True)
-    outer = encode(_Parts(encoded.inband, [ref or pickle.PickleBuffer(own) for ref, own in pairs]))
+    buffers = [pickle.PickleBuffer(own) if ref is None else ref for ref, own in pairs]
+    outer = encode(_Parts(encoded.inband, buffers))
     return outer._replace(refs=(*outer.refs, *encoded.refs))
 
 

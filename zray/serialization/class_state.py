@@ -64,6 +64,7 @@ def amend_reduction(cls: type[Any], reduced: Any, *, persistent: bool) -> Any:
     if vars(cls).get("__annotate_func__") is not None:
         # cloudpickle drops the deferred annotations of Python 3.14.
         attributes["__annotations_cache__"] = annotations_of(cls)
+        attributes.pop("__classdictcell__", None)  # Only the deferred annotations use it.
     attributes.pop("__slotnames__", None)  # This cache of pickle's would change the digest.
     history = _histories.setdefault(cls, _History(is_local=True))
     deleted = sorted(history.declared - attributes.keys())

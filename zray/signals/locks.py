@@ -7,6 +7,7 @@ client's put_right() can release it. StateLock also repairs the state that it gu
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Concatenate, ParamSpec, Protocol, TypeVar, cast
@@ -40,6 +41,19 @@ S = TypeVar("S", bound=_CanBePutRight)
 
 class OwnLock(_RLock):
     """A lock that the thread that holds it may take again."""
+
+    if sys.version_info >= (3, 14):
+
+        def __enter__(self) -> bool:
+            # Python 3.14 runs signal handlers when a C __enter__ returns, before the `with` block
+            # is protected. It runs none when a Python function returns.
+            depth = self._recursion_count()
+            try:
+                return self.acquire()
+            except BaseException:
+                if self._recursion_count() > depth:
+                    self.release()
+                raise
 
     @property
     def is_mine(self) -> bool:

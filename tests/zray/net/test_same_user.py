@@ -22,6 +22,7 @@ import pytest
 import zray
 from tests.waiting import wait_until
 from zray import current
+from zray._syscalls import PeerCredentials
 from zray.net import channel, mailbox
 
 NOBODY = 65534
@@ -89,7 +90,8 @@ def test_the_kernel_s_word_decides(monkeypatch: pytest.MonkeyPatch) -> None:
     with one, other:
         assert channel.same_user(one)
         for uid, taken in ((os.getuid(), True), (0, True), (os.getuid() + 1, False)):
-            monkeypatch.setattr(channel, "_credentials_of", lambda _sock, uid=uid: (1, uid, 1))
+            peer = PeerCredentials(pid=1, uid=uid)
+            monkeypatch.setattr(channel, "peer_credentials", lambda _sock, peer=peer: peer)
             assert channel.same_user(one) is taken
 
 
