@@ -65,8 +65,8 @@ class Holder:
     def two(self) -> None:
         return None
 
-    def call_itself(self, me: Any) -> Any:
-        return zray.get(me.ask.remote([zray.put(1)]))
+    def pass_on(self, others: list[Any]) -> Any:
+        return zray.get(others[0].pass_on.remote(others[1:]))
 
 
 @zray.remote(num_cpus=0, resources={"far": 2})
@@ -213,16 +213,17 @@ def test_why_of_a_call_shows_what_its_actor_is_at_and_its_place_behind_that(
     zray.kill(actor)
 
 
-def test_an_actor_that_calls_itself_and_a_task_that_holds_what_its_child_needs_are_deadlocks(
+def test_actors_that_call_each_other_and_a_task_that_holds_what_its_child_needs_are_deadlocks(
     two_nodes: Cluster,
 ) -> None:
     blocked = parent.remote()
     wait_until(lambda: state.why(blocked).is_deadlock, 20)
     zray.cancel(blocked, force=True)
-    ring = HOLDER.options(num_cpus=0).remote()
-    outer = ring.call_itself.remote(ring)
+    ring = [HOLDER.options(num_cpus=0).remote() for _ in range(2)]
+    outer = ring[0].pass_on.remote(ring[::-1])
     wait_until(lambda: state.why(outer).is_deadlock, 20)
-    zray.kill(ring)
+    for actor in ring:
+        zray.kill(actor)
 
 
 def test_an_id_may_be_shortened_as_far_as_it_is_the_only_one(two_nodes: Cluster, gate: str) -> None:
