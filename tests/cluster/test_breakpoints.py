@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 import threading
 from pathlib import Path
 
@@ -79,7 +80,8 @@ def test_the_method_of_an_actor_is_debugged_line_by_line(node):
 
     account = Account.remote()
     ref = account.add.remote(5)
-    done = attached(node, "next\np ('sum', self.sum)\ncontinue\n")
+    steps = 2 if sys.version_info >= (3, 13) else 1  # Newer pdb stops on breakpoint() itself.
+    done = attached(node, "next\n" * steps + "p ('sum', self.sum)\ncontinue\n")
     assert "('sum', 5)" in done.stdout
     assert zray.get(ref, timeout=20) == 5
 

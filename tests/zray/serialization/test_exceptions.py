@@ -191,6 +191,7 @@ def _raise_from(error: BaseException, cause: BaseException) -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
+@pytest.mark.filterwarnings("ignore:Implicitly cleaning up <HTTPError:ResourceWarning")
 def test_an_exception_arrives_whatever_its_init_takes(error: Exception) -> None:
     arrived = through(raised_by(lambda: _raise(error)))
     assert isinstance(arrived, type(error))
