@@ -16,6 +16,7 @@ from typing import Any
 
 from zray import errors
 from zray.host.node_names import LONGEST_SOCKET_BYTES, fits_sockets, is_text, temporary_folders
+from zray.host.synced_folder import make_folder
 from zray.protocol.ids import NODE_PREFIX_BYTES, guest_id
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
@@ -83,7 +84,7 @@ def prepare(directory: str) -> str:
             f" {IPC_PATH_BYTES_MAX - LONGEST_SOCKET_BYTES} bytes (--dir)"
         )
     try:
-        os.makedirs(path, mode=0o700, exist_ok=True)
+        make_folder(path, 0o700)
     except OSError as error:
         raise errors.NodeStartError(
             f"{path} cannot be made ({error.strerror}): choose another directory (--dir)"

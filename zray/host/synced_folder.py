@@ -16,3 +16,14 @@ def sync_folder(path: str | os.PathLike[str]) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def make_folder(path: str, mode: int) -> None:
+    """Create a directory and its missing parents so that they survive a loss of power."""
+    existing = path = os.path.abspath(path)
+    while not os.path.exists(existing):
+        existing = os.path.dirname(existing)
+    os.makedirs(path, mode=mode, exist_ok=True)
+    while path != existing:
+        path = os.path.dirname(path)
+        sync_folder(path)

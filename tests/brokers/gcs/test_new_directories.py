@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
 
 from zray.brokers.disk.engine import LmdbStore
 from zray.brokers.disk.logged import open_logged
+from zray.host import node_directory
 
 
 @pytest.fixture
@@ -30,3 +32,9 @@ def test_the_tables_of_a_node_with_their_first_checkpoint(
     with LmdbStore(tmp_path / "gcs") as store:
         store.checkpoint()
         assert tmp_path in synced
+
+
+def test_the_directory_of_a_node(run_folder: Path, synced: set[Path]) -> None:
+    node_directory.prepare(str(run_folder / "new" / "node"))
+    assert {run_folder, run_folder / "new"} <= synced
+    shutil.rmtree(run_folder / "new")
