@@ -245,6 +245,7 @@ class ClusterGcs:
         if self.enrolment is not None and gcs is not None and gcs.is_joined:
             before = self.enrolment.refusal
             self.enrolment.look(self._cluster.node.loop.now)
+            self.enrolment.confirm()
             if self.enrolment.refusal not in ("", before):
                 print(f"the GCS process here waits: {self.enrolment.refusal}", flush=True)
         known = [*self.whereabouts.voters, *self._followers]
@@ -347,6 +348,8 @@ class ClusterGcs:
     def _joined(self, incarnation: int) -> None:
         """The GCS has taken this node in."""
         self._cluster.node.scheduler.borrowing.incarnation = incarnation
+        if self.enrolment is not None:
+            self.enrolment.look(self._cluster.node.loop.now)  # `zray-node start` waits for it.
 
     def _received(self, frame: bytes) -> None:
         """The GCS process beside this head has spoken to our own session."""

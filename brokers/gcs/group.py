@@ -104,6 +104,12 @@ def group_in(changes: Iterable[Change]) -> Group | None:
     return Group.unpack(packed[-1]) if packed and packed[-1] is not None else None
 
 
+def votes_wanted(members: int) -> int:
+    """Return how many of so many members are to vote: one, three or five."""
+    wanted = min(VOTERS_MAX, members)
+    return wanted - (wanted % 2 == 0)
+
+
 def next_group(
     group: Group, leader: bytes, ready: Set[bytes], gone: Set[bytes] = frozenset()
 ) -> Group | None:
@@ -122,8 +128,7 @@ def next_group(
                     return group.without(other.voter_id)  # It has lost its disk, and is another.
     voting = [one for one in group.members if one.votes]
     waiting = [one for one in group.members if not one.votes and one.voter_id in ready]
-    wanted = min(VOTERS_MAX, len(voting) + len(waiting))
-    wanted -= wanted % 2 == 0
+    wanted = votes_wanted(len(voting) + len(waiting))
     for one in voting:
         if waiting and one.voter_id in gone:
             return group.with_member(Member(one.voter_id, one.address, votes=False))

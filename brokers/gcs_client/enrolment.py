@@ -13,6 +13,7 @@ from typing import Any
 from zray.errors import GcsError, GcsUnavailableError
 
 from ..gcs.commands import Command
+from ..gcs.group import votes_wanted
 from .session import Done
 
 _LOOK_S = 1.0
@@ -38,6 +39,7 @@ class Enrolment:
     ) -> None:
         self.refusal = ""
         """Why it was not taken in, for people."""
+        self._awaits_vote = is_wanted
         self._ask = ask
         self._voter = voter
         self._address = address
@@ -73,6 +75,23 @@ class Enrolment:
 
         self._try(Command("VOTERS", ()), listed)
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether the process runs as a new voter and has yet to get a vote that is due to it."""
+        return self._awaits_vote and bool(self._voter())
+
+    def confirm(self) -> None:
+        """Ask whether the leader has given out all votes; called a few times a second."""
+        if not self.is_pending or not self._known or self._is_asked:
+            return
+
+        def listed(rows: Any, error: GcsError | None) -> None:
+            self._is_asked = False
+            if error is None:
+                self._awaits_vote = _lacks_votes(rows)
+
+        self._try(Command("VOTERS", ()), listed)
+
     def want(self, *, is_wanted: bool) -> None:
         """People want it to be one of them, or no more."""
         self._is_wanted = is_wanted
@@ -89,3 +108,10 @@ class Enrolment:
     def _took(self, voter: bytes) -> None:
         self._known, self.refusal = voter, ""
         self._is_wanted = True  # Should its disk be emptied, it is to come back.
+
+
+def _lacks_votes(rows: list[list[Any]]) -> bool:
+    """Return whether the leader is about to promote a learner, given the answer to VOTERS."""
+    votes: int = sum(role == "voter" for _voter, _address, role, *_progress in rows)
+    waiting = sum(role != "voter" and silent_s < _LOOK_S for _, _, role, _, _, silent_s in rows)
+    return votes < votes_wanted(votes + waiting)

@@ -28,11 +28,15 @@ class Leader:
         self.voters = voters
         self.said: list[str] = []
         self.refusal = ""
+        self.learners: set[bytes] = set()
 
     def ask(self, command: Command, done: Any) -> None:
         self.said.append(command.name)
         if command.name == "VOTERS":
-            rows = [[each, at, "voter", 7, each == OTHER, 0.0] for each, at in self.voters.items()]
+            rows = [
+                [each, at, "learner" if each in self.learners else "voter", 7, each == OTHER, 0.0]
+                for each, at in self.voters.items()
+            ]
             done(rows, None)
         elif self.refusal:
             done(None, GcsError(self.refusal))
@@ -63,6 +67,21 @@ def test_a_voter_is_taken_in_and_asks_no_more() -> None:
     assert leader.voters == {OTHER: THERE, OWN: HERE}
     assert len(leader.said) == 6
     assert wanted.refusal == ""
+
+
+@pytest.mark.parametrize("is_third", [False, True])
+def test_a_new_voter_is_pending_until_the_votes_are_given_out(is_third: bool) -> None:
+    leader = Leader({OTHER: THERE, **({b"a second": "tcp://b:1"} if is_third else {})})
+    leader.learners = {OWN, b"a second"}
+    wanted = enrolment(leader, is_wanted=True)
+    wanted.confirm()
+    assert wanted.is_pending
+    wanted.look(1.0)
+    wanted.confirm()
+    assert wanted.is_pending == is_third, "a second member gets no vote, so it waits for none"
+    leader.learners.clear()
+    wanted.confirm()
+    assert not wanted.is_pending
 
 
 def test_a_head_that_is_started_again_is_only_told_of_where_it_has_moved() -> None:
