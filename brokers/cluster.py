@@ -28,6 +28,7 @@ from .cluster_gcs import ClusterGcs
 from .commands import kill_worker, perform_objects
 from .dispatching.elsewhere import ActorsElsewhere
 from .dispatching.hosting import Hosting
+from .dispatching.journal_gc import JournalCollector
 from .dispatching.journals import Journals
 from .dispatching.watchers import ActorWatchers
 from .draining import Draining
@@ -182,17 +183,6 @@ class Cluster:
             table=leases,
             free_name=lambda actor: node.shared_tables.free_name(actor),
         )
-        self.journals = Journals(
-            node.process,
-            node.directory,
-            self.members,
-            node.post,
-            host=node.dispatcher.journal_of,
-            home=self.successors.home,
-            successor=self.inherited_actors.successor_of,
-            is_leaving=lambda member: member in self.draining.others,
-        )
-        node.dispatcher.is_there = self.journals.is_there
         self.loans = Loans(
             node.process,
             self.members,
@@ -237,6 +227,30 @@ class Cluster:
             node.processes,
             home=self.successors.home,
             watch_here=node.dispatcher.watch,
+        )
+        self._set_up_journals()
+
+    def _set_up_journals(self) -> None:
+        """Make what copies the journals of actors, and removes those of dead ones."""
+        node = self.node
+        self.journals = Journals(
+            node.process,
+            node.directory,
+            self.members,
+            node.post,
+            host=node.dispatcher.journal_of,
+            home=self.successors.home,
+            successor=self.inherited_actors.successor_of,
+            is_leaving=lambda member: member in self.draining.others,
+        )
+        node.dispatcher.is_there = self.journals.is_there
+        self._journal_collector = JournalCollector(
+            self.membership,
+            stored=self.journals.stored,
+            home=self.successors.home,
+            is_own=lambda actor: actor in node.dispatcher.actors,
+            ask=self.actors_elsewhere.ask,
+            remove=partial(self.journals.over, node.process),
         )
 
     # -- polling ---------------------------------------------------------------------------------
@@ -342,6 +356,10 @@ class Cluster:
         self.inherited_actors.sweep()
         self.refusals.sweep()
         self.draining.sweep()
+        self._journal_collector.sweep(self.node.loop.now)
+        # Each remote driver is a node that comes and goes, and a dead one never greets again.
+        for lost in [each for each in self.losses if self.membership.is_dead(each)]:
+            del self.losses[lost]
 
     # -- who is there ----------------------------------------------------------------------------
 
@@ -388,6 +406,9 @@ class Cluster:
         """Whether what is shared is found from here, or nobody lets us in."""
         if self.refusals.by_address:
             return True
+        enrolment = self.cluster_gcs.enrolment
+        if enrolment is not None and enrolment.is_pending:
+            return False  # The operator may rely on this node's vote as soon as it has started.
         if self.gcs is not None:
             # A client has nobody but the others: it waits until it sees all of them.
             return self.gcs.is_joined and (self.role is Role.NODE or self.membership.is_whole)

@@ -374,9 +374,8 @@ def _forget_journal(node: NodeParts, actor: bytes) -> None:
     death = node.dispatcher.dead.get(actor)
     if death is None or not death.journal_at:
         return
-    if death.journal_at == node.process:
-        remove_journal(node.directory, actor)
-    elif node.cluster is not None:
+    remove_journal(node.directory, actor)  # The journal itself, or the home's copy of it.
+    if death.journal_at != node.process and node.cluster is not None:
         node.cluster.members.send(death.journal_at, link_messages.JOURNAL_OVER, actor)
 
 

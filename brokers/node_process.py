@@ -146,6 +146,7 @@ def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
             durable=not is_embedded,
             resources=dict(found.total),
             lineage_bytes_max=settings.get("lineage_bytes", LINEAGE_BYTES_MAX),
+            in_cluster=settings.get("cluster") is not None,
         ),
         context=context,
         inbox=mailbox.Inbox(context, mailbox.ipc_endpoint(directory, "node")),

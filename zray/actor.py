@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from types import FunctionType, GenericAlias, SimpleNamespace
@@ -42,6 +43,9 @@ if TYPE_CHECKING:
 METHOD_OPTIONS = "__zray_method_options__"
 _ACTOR_CLASS = "__zray_actor_class__"
 
+_NAME_ATTEMPTS_MAX = 200
+_NAME_TIMEOUT_S = 30.0
+"""get_if_exists gives up on a name that it can neither find nor take, by whichever comes first."""
 _VARIANTS_MAX = 256
 
 ActorClassInheritanceException = TypeError
@@ -218,14 +222,24 @@ class ActorClass(CalledWithOptions):
         self, runtime: Runtime, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> ActorHandle:
         """Return the living actor of the name, or a new one."""
-        while True:
-            found = named_handle(self._options.name or "", self._options.namespace)
+        name, deadline = self._options.name or "", float("inf")
+        for _ in range(_NAME_ATTEMPTS_MAX):
+            found = named_handle(name, self._options.namespace)
             if found is not None:
                 return found
             try:
                 return self._create(runtime, args, kwargs)
             except errors.NameTakenError:
-                continue  # Somebody else was faster: theirs is found, unless it has ended again.
+                # Another process was faster: its actor is found, unless that has ended again.
+                deadline = min(deadline, time.monotonic() + _NAME_TIMEOUT_S)
+                if time.monotonic() >= deadline:
+                    break
+        raise errors.ActorUnavailableError(
+            f"get_if_exists: the name {name!r} is taken, but no living actor is found under it. The"
+            " name of a lost node's actor is free when that node's lease has expired: try again"
+            " later, and look at `zray-node status`",
+            reason="its name is taken",
+        )
 
     def _create(
         self, runtime: Runtime, args: tuple[Any, ...], kwargs: dict[str, Any]

@@ -16,6 +16,7 @@ Map (P = pure machine, S = shell)
     host_leases.py  P  until when actors may run where they are
     fences.py       P  what waits until a host out of reach has certainly stopped
     journals.py     S  journals of actors that live here, and their copies elsewhere
+    journal_gc.py   P  removes the journals that outlived their actors
     inheritance.py  P  actors that outlive their home: what its successor needs of each
     hosting.py      S  puts these two to work: their messages, and the table that the zygote reads
 """

@@ -8,7 +8,9 @@ Never   reads what a journal says, but for the objects that it names.
 
 from __future__ import annotations
 
+import errno
 import os
+import re
 import shutil
 from collections.abc import Callable
 
@@ -33,6 +35,7 @@ from ..links.members import Members
 from ..processes.post import Post
 
 _PART_BYTES = 1 << 20
+_JOURNAL_NAME = re.compile(r"([0-9a-f]{32})\.journal(?:\.copy)?")
 
 
 @define
@@ -187,6 +190,17 @@ class Journals:
             if copy.keeper == keeper:
                 copy.under_way, copy.wanted, copy.file = False, True, 0
                 self._next(actor, copy)
+
+    def stored(self) -> list[ActorId]:
+        """Return the actors that have a journal, or a partial copy of one, on this node."""
+        try:
+            names = os.listdir(self._directory)
+        except OSError as error:
+            if error.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOENT):
+                raise
+            return []  # The node is out of descriptors for now, or its directory was removed.
+        matches = filter(None, map(_JOURNAL_NAME.fullmatch, names))
+        return sorted({bytes.fromhex(match[1]) for match in matches})
 
     def over(self, _home: NodeId, actor: ActorId) -> None:
         """JOURNAL_OVER: its actor has ended."""

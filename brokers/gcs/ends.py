@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from zray.errors import GcsError
 from zray.protocol.packing import packb, unpackb
+from zray.protocol.roles import Role
 
 from ..disk.store import Delete, Entry, Put, State, Write
 from .records import ActorRecord, JobRecord, NodeRecord, Record
@@ -277,9 +278,19 @@ def prune(state: State, fields: Any, _now: float) -> Applied:
     writes: list[Write] = []
     for key, revision in rows:
         entry = state.get(table, key)
-        if entry is not None and entry.modify_revision == revision:
-            writes.append(Delete(table, key))
+        if entry is None or entry.modify_revision != revision:
+            continue
+        if table == "actors" and _holds_name(state, ActorRecord.unpack(entry.value)):
+            continue  # names_free() frees only the names of actors that it knows to be dead.
+        writes.append(Delete(table, key))
+        if table == "nodes" and NodeRecord.unpack(entry.value).role != Role.NODE:
+            writes.append(Delete(INCARNATIONS, key))  # A driver's node never joins again.
     return len(writes), writes
+
+
+def _holds_name(state: State, actor: ActorRecord) -> bool:
+    claim = state.get("names", name_key(actor.namespace, actor.name)) if actor.name else None
+    return claim is not None and claim.value == actor.actor_id
 
 
 def session_end(state: State, fields: Any, _now: float) -> Applied:
@@ -299,9 +310,6 @@ def session_end(state: State, fields: Any, _now: float) -> Applied:
 def actor_writes(state: State, record: ActorRecord, *, keeps_name: bool = False) -> list[Write]:
     """Return what it takes to keep an actor's record; death frees its name."""
     writes: list[Write] = [Put("actors", record.actor_id, record.pack())]
-    if record.state == "dead" and record.name and not keeps_name:
-        place = name_key(record.namespace, record.name)
-        claim = state.get("names", place)
-        if claim is not None and claim.value == record.actor_id:
-            writes.append(Delete("names", place))
+    if record.state == "dead" and not keeps_name and _holds_name(state, record):
+        writes.append(Delete("names", name_key(record.namespace, record.name)))
     return writes

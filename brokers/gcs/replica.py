@@ -24,7 +24,7 @@ from .commands import Command, check_command
 from .ends import NODE_PREFIX_BYTES, RESTS, homes_of, record_of
 from .loads import Loads
 from .machine import OfVoters, Request, Session, StateMachine, no_voters
-from .pruning import Pruning
+from .pruning import KEPT, Pruning
 from .records import NodeRecord
 from .requests import Requests
 from .watchers import Send, Watchers
@@ -37,6 +37,9 @@ PEER_SILENT_S = 10.0
 """The watches of a peer that said nothing for so long are given up; it renews them."""
 
 SESSION_IDLE_S = 3600.0
+DEAD_SESSION_S = 60.0
+"""The session of a dead node is forgotten this long after its lease. That must be well above
+NODE_GRACE_S: see Membership.session_lost()."""
 SESSIONS_MAX = 20_000
 UNFINISHED_S = 600.0
 """A function has to be whole so long after its first chunk."""
@@ -47,7 +50,8 @@ not get there, and it will stand still though its own words arrive."""
 
 _SWEEP_S = 1.0
 _STALL_S = 4 * TICK_S
-_PRUNE_S = 60.0
+_PRUNE_CHANGES = 500
+"""Old rows are pruned after this many changes to the tables that are pruned."""
 _LOAD_TABLE = "load"
 _SILENT = "it has not renewed its lease"
 
@@ -123,8 +127,7 @@ class Replica:
         self._prunes: list[Command] = []
         """What it has found. One at a time: two fill a batch, and what others ask would wait."""
         self._next_sweep = now + _SWEEP_S
-        self._next_prune = now + _PRUNE_S
-        self._ended_since_prune = 1
+        self._changes_since_prune = _PRUNE_CHANGES  # The last leader may have left some.
         self.commits = self.commands = self.repeated = self.deaths = 0
         self.malformed = self.dropped = self.unsent = self.failed_commits = 0
 
@@ -361,6 +364,11 @@ class Replica:
         self._loads.publish(now, send)
 
     @property
+    def has_lagging_watch(self) -> bool:
+        """Whether a watcher has yet to be sent changes from the history."""
+        return self._watchers.is_behind
+
+    @property
     def has_due(self) -> bool:
         """Whether tell() has beats to answer, which takes a leader."""
         return bool(self._due_replies)
@@ -379,6 +387,7 @@ class Replica:
         for request in requests:
             if request.session in self.machine.sessions:
                 self._heard_sessions[request.session] = now
+        self._changes_since_prune += sum(change.table in KEPT for change in changes)
         changed = {change.table for change in changes}
         if "unfinished" in changed:
             self._follow_unfinished(changes, now)
@@ -410,7 +419,6 @@ class Replica:
         for gone in [node for node in self._deadlines if node not in alive]:
             del self._deadlines[gone], self._lease_s[gone]
             self.deaths += 1
-            self._ended_since_prune += 1
             self._loads.remove(gone)
         for change in changes:
             if change.table == "nodes" and change.key in alive:
@@ -469,7 +477,7 @@ class Replica:
         ended = [
             name
             for name, at in self._heard_sessions.items()
-            if now - at > SESSION_IDLE_S and not self._speaks(sessions[name])
+            if now - at > DEAD_SESSION_S and now - at > self._idle_s_max(sessions[name])
         ]
         if len(sessions) - len(ended) > SESSIONS_MAX:
             idle = sorted(self._heard_sessions, key=self._heard_sessions.__getitem__)
@@ -483,9 +491,19 @@ class Replica:
         if self._pruning is not None:
             self._prunes += self._pruning.step()
             self._pruning = None if self._pruning.is_over else self._pruning
-        elif now >= self._next_prune and self._ended_since_prune and not self._prunes:
-            self._next_prune, self._ended_since_prune = now + _PRUNE_S, 0
+        elif self._changes_since_prune >= _PRUNE_CHANGES and not self._prunes:
+            self._changes_since_prune = 0
             self._pruning = Pruning(self._store)
+
+    def _idle_s_max(self, session: Session) -> float:
+        """Return how long a silent session is remembered."""
+        if not session.node:
+            return SESSION_IDLE_S
+        if self._speaks(session):
+            return float("inf")
+        record = record_of(self._store, "nodes", session.node, NodeRecord)
+        # The rows of remote drivers may be pruned first; their nodes run no actors.
+        return DEAD_SESSION_S + (0.0 if record is None else record.lease_s)
 
     def _speaks(self, session: Session) -> bool:
         """Whether a session is that of a living node."""

@@ -49,6 +49,12 @@ GONE_S = 30.0
 """Who has not answered for so long loses its vote to one that waits for it. A machine that starts
 again at once keeps it."""
 
+HISTORY_LEN = 5_000
+"""Changes kept for watchers that reconnect; a watcher that lacks more reads its range again."""
+
+_BACKUP_PAUSE_S = 60.0
+"""A backup that has asked for no further part for this long is taken for finished."""
+
 SendToVoter = Callable[[str, bytes], object]
 
 
@@ -107,6 +113,7 @@ class Voter:
         self._trouble = ""
         """Why nothing can be written, as it was told."""
         self._copies: dict[bytes, OutgoingTables] = {}
+        self._backup_at = float("-inf")
         self._coming = IncomingTables()
         self._addresses: dict[bytes, str] = {}
         """Where those are who have spoken to us."""
@@ -327,6 +334,16 @@ class Voter:
             self._send_copies(now)
         else:
             self._copies.clear()
+        self._trim_history(now)
+
+    def _trim_history(self, now: float) -> None:
+        """Drop old changes unless a snapshot, a backup or a slow watcher is reading them."""
+        store = self._store
+        if store.revision - store.compacted_revision < 2 * HISTORY_LEN:
+            return
+        has_reader = self._copies or now - self._backup_at < _BACKUP_PAUSE_S
+        if not has_reader and not (self.replica and self.replica.has_lagging_watch):
+            store.compact(store.revision - HISTORY_LEN)
 
     # -- leading ---------------------------------------------------------------------------------
 
@@ -445,6 +462,7 @@ class Voter:
         if command.name == "VOTERS":
             return [self._row_of(member) for member in consensus.group.members]
         if command.name == "BACKUP":
+            self._backup_at = self._now
             return next_part(self._store, *command.fields)
         (voter,) = command.fields
         if command.name == "VOTER_REMOVE":

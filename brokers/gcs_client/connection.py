@@ -240,6 +240,9 @@ class GcsConnection:
         if isinstance(error, errors.GcsFencedError):
             self._membership.fenced(str(error))
             return
+        self._membership.session_lost(self._loop.now)
+        if self._membership.is_over:
+            return
         print(f"the session with the GCS has ended: {error}; joining again", flush=True)
         self._join()
 

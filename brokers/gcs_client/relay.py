@@ -276,7 +276,7 @@ class GcsRelay:
         self.voters.serve()
         self._ask_who_leads()
         for peer in self._prober.take_gone():
-            self._gone[peer] = self._loop.now
+            self._gone = {**self._gone_lately(), peer: self._loop.now}
             if self._link_of(peer) is None:  # Else it is there again.
                 self._tell(DEAD, peer)
         self._tell_untold()
@@ -317,11 +317,12 @@ class GcsRelay:
         self._leads(term, leader, voters)
         if not self._is_told or did_lead:
             return
-        now = self._loop.now
-        self._gone = {peer: at for peer, at in self._gone.items() if now - at < _GONE_S}
-        for peer in self._gone:
+        for peer in self._gone_lately():
             if self._link_of(peer) is None:
                 self._tell(DEAD, peer)
+
+    def _gone_lately(self) -> dict[NodeId, float]:
+        return {peer: at for peer, at in self._gone.items() if self._loop.now - at < _GONE_S}
 
     def _bring(self, sender: bytes, role: bytes, frame: bytes) -> None:
         """Give the process what another one says; where it takes nothing now, that is lost."""

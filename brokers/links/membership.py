@@ -208,7 +208,12 @@ class Membership:
     def table_forgot(self, node: NodeId) -> None:
         """The row of a node that ended long ago is gone; its id is never used again."""
         self.living.pop(node, None)
+        self.ended.pop(node, None)
         self._dial_at.pop(node, None)
+
+    def is_dead(self, node: NodeId) -> bool:
+        """Return whether the GCS has declared a node dead."""
+        return node in self.ended and node not in self.living
 
     # -- links -----------------------------------------------------------------------------------
 
@@ -262,6 +267,15 @@ class Membership:
     def fenced(self, reason: str) -> None:
         """The GCS does nothing for this node any more."""
         self._end(reason)
+
+    def session_lost(self, now: float) -> None:
+        """The GCS does not know this node's session: it lost its files, or forgot a dead node.
+
+        The two can't be told apart, and a dead node must not resume its actors. The GCS forgets
+        a dead node's session only long after its lease, so a recent lease rules that case out.
+        """
+        if now - self.lease_until > NODE_GRACE_S:
+            self._end("its lease is over, and the GCS does not know it any more")
 
     def tick(self, now: float, lease_expires_at: float, *, is_sole_voter: bool = False) -> None:
         """Dial missing nodes and follow this node's lease; called a few times a second.

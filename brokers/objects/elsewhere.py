@@ -16,7 +16,7 @@ from typing import Any
 from zray import errors
 from zray.net.link_inbox import Payload
 from zray.protocol import link_messages, messages
-from zray.protocol.ids import NodeId, ObjectId
+from zray.protocol.ids import NodeId, ObjectId, node_of
 from zray.protocol.purposes import PULLED, Purpose
 from zray.protocol.roles import Role
 
@@ -34,6 +34,9 @@ from .store import Store
 from .takeovers import Takeovers
 from .unreached_pulls import UnreachedPulls
 from .values_along import ValuesAlong
+
+_GONE_STEP = 500
+"""Lost nodes between two passes over all entries to forget the old ones."""
 
 _BURY_S = 0.25
 """What a dead node held stays for so long: holds of what it had passed on are under way."""
@@ -100,6 +103,7 @@ class ObjectsElsewhere:
         self.peers: dict[NodeId, bytes] = {}
         """Names of other nodes among bulk peers."""
         self._early: dict[NodeId, _Early] = {}
+        self._gone_len_max = _GONE_STEP
         self._dying: dict[NodeId, float] = {}
         """Lost nodes whose holds still count, and since when."""
         self._uncounted: Counter[NodeId] = Counter()
@@ -163,12 +167,22 @@ class ObjectsElsewhere:
         self.fence.node_lost(node)
         self._send_ready()
 
+    def _forget_gone(self) -> None:
+        """Forget lost nodes that neither the GCS nor an entry names; each remote driver is one."""
+        directory, membership = self._directory, self._membership
+        named = {*membership.living, *membership.ended, *membership.successors, *self._dying}
+        named.update(map(node_of, directory.entries))
+        directory.gone &= named
+        self._gone_len_max = len(directory.gone) + _GONE_STEP
+
     def sweep(self) -> None:
         """A few times a second."""
         now = self._loop.now
         self.bulk.sweep()
         self.takeovers.look()
         self.copies.sweep()
+        if len(self._directory.gone) >= self._gone_len_max:
+            self._forget_gone()
         for node in [node for node, since in self._dying.items() if now - since >= _BURY_S]:
             if not self.takeovers.holds(node):
                 del self._dying[node]

@@ -103,6 +103,12 @@ class Post:
         """Answer a request on the connection it came by."""
         if process.calls is None:
             return
+        if isinstance(error, errors.GcsFencedError):
+            # The node is about to end: a program sees the same error whichever comes first.
+            error = errors.NodeDiedError(
+                "the cluster has declared this node dead, and it restarts: call zray.init() again",
+                node_id=node_of(process.identity).hex(),
+            )
         packed = None if error is None else encode_exception(error, where="node")
         try:
             answer = (

@@ -61,6 +61,7 @@ _LONG_ARGUMENTS_BYTES = 512
 """Of a task: to write them to disk takes longer than to look for the refs in them."""
 _FAILURES_SHOWN = 20
 _DEAD_ACTORS_MAX = 10_000
+_ENDED_JOBS_MAX = 1_000
 _ACTORS_TOGETHER = 100
 _UNWRITTEN_MAX = 20_000
 _BURIED_TOGETHER = 2_000
@@ -76,6 +77,7 @@ class Catalog:
         durable: bring all to disk every second (a node that outlives its drivers), or never.
         resources: what the node offers, for its record.
         lineage_bytes_max: of each job; 0: none is kept.
+        in_cluster: other nodes may have taken over the actors of this directory's last node.
     """
 
     def __init__(
@@ -86,6 +88,7 @@ class Catalog:
         durable: bool,
         resources: dict[str, int],
         lineage_bytes_max: int = LINEAGE_BYTES_MAX,
+        in_cluster: bool = False,
     ) -> None:
         self.node = node
         self.durable = durable
@@ -119,9 +122,24 @@ class Catalog:
         self.metrics = Metrics()
         self.events_unsent = 0
         """Tasks and calls that workers have run and kept no event of."""
+        if in_cluster:
+            self._forget_actors()
         self._end_leftovers()
+        jobs = sorted(self.store.scan("jobs").entries, key=lambda row: row[1].modify_revision)
+        self._ended_jobs = deque(job for job, _entry in jobs)
+        """The ended jobs of the table, the oldest first."""
         self.events.record("node_started", time.time(), node.hex(), str(resources))
         self._syncing = Syncing(on_disk.checkpoint, self.events.checkpoint) if durable else None
+
+    def _forget_actors(self) -> None:
+        """Delete the actor records of earlier incarnations.
+
+        This node can't know which of them are dead: a successor may run them, and they may come
+        back to this node by a later failover.
+        """
+        records = self.store.scan("actors").entries
+        if records:
+            write(self.store, [Delete("actors", actor) for actor, _entry in records])
 
     def _end_leftovers(self) -> None:
         """Actors and jobs of an earlier life of this directory are not running any more."""
@@ -172,10 +190,14 @@ class Catalog:
     def job_ended(self, driver: bytes, state: str, now: float) -> None:
         """A driver has gone."""
         self._do("JOB_FINISH", driver, state, now, "")
+        self._ended_jobs.append(driver)
+        excess = len(self._ended_jobs) - _ENDED_JOBS_MAX
+        if excess > 0:
+            write(self.store, [Delete("jobs", self._ended_jobs.popleft()) for _ in range(excess)])
         self.events.record("job_finished", now, driver.hex(), state)
 
     def jobs(self) -> list[JobRecord]:
-        """Return all jobs, ordered by id."""
+        """Return the running jobs and the latest ended ones, ordered by id."""
         return [JobRecord.unpack(entry.value) for _job, entry in self.store.scan("jobs").entries]
 
     # -- actors ----------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from zray.brokers.gcs.replica import DEAD_SESSION_S
 from zray.brokers.links.membership import (
     LEASE_MARGIN_S,
     REDIAL_S,
@@ -201,6 +202,23 @@ def test_the_sole_voter_waits_for_its_own_gcs_however_slowly_that_starts() -> No
     run(membership, 100.0, 200.0, 80.0, is_sole_voter=True)
     assert taken(membership) == []
     assert membership.lease_until < 100.0, "its actors stay paused"
+
+
+def test_a_node_that_the_gcs_has_forgotten_during_a_long_stall_does_not_join_again() -> None:
+    membership = joined_with(2.0, 600.0)
+    membership.tick(100.0, 102.0)
+    membership.session_lost(105.0)
+    assert taken(membership) == [], "the GCS has lost its files, and nobody has replaced the node"
+    membership.session_lost(102.0 + DEAD_SESSION_S)
+    assert [type(each) for each in taken(membership)] == [End]
+
+
+def test_a_pruned_node_is_forgotten() -> None:
+    membership = Membership(OWN)
+    membership.table_changed(row(A, alive=False), 0.0)
+    assert membership.is_dead(A)
+    membership.table_forgot(A)
+    assert not membership.ended
 
 
 def test_the_margin_of_a_long_lease_covers_clock_drift() -> None:

@@ -58,6 +58,14 @@ def get_or_make(name):
         return Named.options(name=name).remote()
 
 
+def test_get_if_exists_gives_up_on_a_name_that_is_taken_and_not_found(monkeypatch):
+    holder = take("hidden")
+    monkeypatch.setattr("zray.actor.named_handle", lambda _name, _namespace: None)
+    with pytest.raises(zray.errors.ActorUnavailableError, match="the name 'hidden' is taken"):
+        take("hidden")
+    zray.kill(holder)
+
+
 @pytest.mark.parametrize("isolation", ["process", "shared"])
 @pytest.mark.parametrize("taken", [take, get_or_make])
 def test_a_named_actor_is_taken_again_while_its_last_handle_goes(taken, isolation):

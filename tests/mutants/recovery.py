@@ -211,8 +211,8 @@ RECOVERY = (
     Fault(
         "a journal outlives its actor",
         "brokers/commands.py",
-        "        remove_journal(node.directory, actor)\n",
-        "        pass\n",
+        "remove_journal(node.directory, actor)",
+        "pass",
         _RECOVERY + "test_a_journal_ends_with_its_actor",
     ),
     Fault(

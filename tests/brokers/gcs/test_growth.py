@@ -1,0 +1,108 @@
+"""The tables and the memory of the GCS and of a node stay bounded over many short jobs."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.brokers.gcs import voters_world
+from zray.brokers.gcs import pruning, replica, voter
+from zray.brokers.records import catalog as catalog_module
+from zray.brokers.records.catalog import Catalog
+from zray.protocol.limits import NODE_LEASE_S
+
+HEAD, HEIR = b"head" + bytes(4), b"heir" + bytes(4)
+KEPT = 20
+
+
+@pytest.fixture
+def small_limits(monkeypatch):
+    for table, (kind, ends, _keep) in list(pruning.KEPT.items()):
+        monkeypatch.setitem(pruning.KEPT, table, (kind, ends, KEPT))
+    monkeypatch.setattr(replica, "_PRUNE_CHANGES", KEPT)
+
+
+def rows(world, table):
+    return len(world.store.scan(table).entries)
+
+
+def named_actor(job, name):
+    return {"actor_id": job + bytes(8), "class_id": b"c", "job_id": job, "name": name}
+
+
+def test_ended_jobs_and_actors_are_pruned_although_no_node_dies(world, small_limits):
+    node = world.client()
+    node.join(HEAD)
+    world.passes(70.0, step=0.5)
+    for number in range(15 * KEPT):
+        job = b"head" + number.to_bytes(4, "big")
+        node.start("JOB_START", {"job_id": job})
+        node.start("ACTOR_REGISTER", named_actor(job, f"actor {number}"))
+        node.start("ACTOR_END", job + bytes(8), False)
+        node.start("JOB_FINISH", job, "succeeded", 1.0, "")
+        if number % KEPT == 0:
+            world.passes(1.0, step=0.5)
+    world.passes(10.0, step=0.5)
+    assert (rows(world, "jobs"), rows(world, "actors"), rows(world, "names")) == (KEPT, KEPT, 0)
+
+
+def test_a_dead_actor_is_not_pruned_while_it_keeps_its_name(world, small_limits):
+    node = world.client()
+    node.join(HEAD)
+    for number in range(3 * KEPT):
+        job = b"head" + number.to_bytes(4, "big")
+        node.start("ACTOR_REGISTER", named_actor(job, f"actor {number}"))
+        node.start("ACTOR_END", job + bytes(8), number == 0)
+    world.passes(10.0, step=0.5)
+    assert rows(world, "actors") == KEPT + 1
+    assert node.ask("NAME_LOOKUP", "", "actor 0") is None, "the name is known to be a dead actor's"
+
+
+def test_remote_drivers_leave_nothing_and_push_out_no_successor(world, small_limits):
+    world.client(HEIR).join(HEIR)
+    head = world.client(HEAD)
+    head.join(HEAD)
+    head.ask("SUCCESSOR", HEAD, 1, HEIR)
+    head.ask("LEAVE", HEAD, 1)
+    head.is_connected = False
+    for number in range(3 * KEPT):
+        name = b"%04d" % number + bytes(4)
+        driver = world.client(name)
+        driver.start("JOIN", name, {}, {}, {}, "", 1, "client")
+        driver.ask("LEAVE", name, 1)
+        driver.is_connected = False
+    world.passes(replica.DEAD_SESSION_S - 1.0, step=0.5)
+    assert len(world.replica.machine.sessions) == 3 * KEPT + 2
+    world.passes(NODE_LEASE_S + 3.0, step=0.5)
+    assert world.store.get("nodes", HEAD) is not None
+    assert rows(world, "nodes") == rows(world, "epochs") <= KEPT + 2 + KEPT // 2
+    assert len(world.replica.machine.sessions) == 1
+
+
+def test_the_history_of_changes_is_trimmed_except_during_a_backup(monkeypatch):
+    monkeypatch.setattr(voter, "HISTORY_LEN", KEPT)
+    world = voters_world.World(3)
+    world.add(*world.voters[1:])
+
+    def write() -> list[int]:
+        for number in range(5 * KEPT):
+            world.leader.hear(("KV_PUT", ("n", b"k", b"%d" % number, True)))
+        world.passes(0.5)
+        return [one.store.revision - one.store.compacted_revision for one in world.voters]
+
+    assert max(write()) < 2 * KEPT
+    world.leader.hear(("BACKUP", (b"",)))
+    world.settle()
+    assert write()[0] > 5 * KEPT
+
+
+def test_a_node_keeps_the_latest_ended_jobs_also_across_a_restart(tmp_path, monkeypatch):
+    monkeypatch.setattr(catalog_module, "_ENDED_JOBS_MAX", KEPT)
+    for restart in range(2):
+        catalog = Catalog(str(tmp_path), node=HEAD, durable=True, resources={})
+        catalog.job_started(b"running%d" % restart, 1, {}, 0.0)
+        jobs = [b"job%d%04d" % (restart, number) for number in range(2 * KEPT)]
+        for job in jobs:
+            catalog.job_started(job, 1, {}, 0.0)
+            catalog.job_ended(job, "succeeded", 1.0)
+        assert [job.job_id for job in catalog.jobs()] == [*jobs[KEPT:], b"running%d" % restart]
+        catalog.close(0.0)

@@ -1,0 +1,87 @@
+"""Nodes that restart in their old directories, and what ended actors leave in them."""
+
+from __future__ import annotations
+
+import os
+import signal
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zray
+from tests.cluster.nodes import Place
+from tests.multinode.test_voters import start
+from tests.waiting import wait_until
+from zray.launch.observer import Observer
+from zray.testing import Cluster
+from zray.util.state import list_actors
+
+
+@zray.remote(num_cpus=0, recovery="state")
+class _Guest:
+    def node(self) -> str:
+        return str(zray.get_runtime_context().get_node_id())
+
+
+Guest: Any = _Guest
+
+
+def is_successor(heir: dict[str, Any], node: dict[str, Any]) -> bool:
+    with Observer(node["directory"]) as observer:
+        return bool(observer.ask("cluster")["successor"] == heir["node"])
+
+
+def is_alive_at(node_id: str) -> bool:
+    return any(
+        (row["state"], row["home_id"]) == ("ALIVE", node_id) for row in list_actors(detail=True)
+    )
+
+
+def journals(*directories: str) -> list[Path]:
+    return [path for directory in directories for path in Path(directory).glob("*.journal")]
+
+
+@pytest.mark.timeout(150)
+def test_a_name_is_found_on_every_node_round_after_round(place: Place) -> None:
+    """Each of two nodes is the other's successor, so the actor returns to a former home."""
+    options: dict[str, tuple[str, ...]] = {"head": ("--head", "--grace-s", "600")}
+    nodes = {"head": start(place, "head", *options["head"])}
+    options["other"] = ("--join", nodes["head"]["address"])
+    nodes["other"] = start(place, "other", *options["other"])
+    named = Guest.options(
+        name="guest", namespace="n", lifetime="detached", survives="node", get_if_exists=True
+    )
+    with zray.init(nodes["other"]["directory"]):
+        actor_id = named.remote()._actor_id
+    for home, heir in (("other", "head"), ("head", "other"), ("other", "head")):
+        wait_until(partial(is_successor, nodes[heir], nodes[home]), 30)
+        with zray.init(nodes[heir]["directory"]):
+            guest = zray.get_actor("guest", namespace="n")
+            assert zray.get(guest.node.remote(), timeout=30) == nodes[home]["node"]
+        os.kill(nodes[home]["pid"], signal.SIGKILL)
+        wait_until(lambda: not place.processes(nodes[home]["directory"]))  # noqa: B023
+        nodes[home] = start(place, home, *options[home])
+        for node in (nodes[heir], nodes[home]):
+            with zray.init(node["directory"]):
+                wait_until(lambda: is_alive_at(nodes[heir]["node"]), 30)  # noqa: B023
+                assert zray.get_actor("guest", namespace="n")._actor_id == actor_id
+                assert named.remote()._actor_id == actor_id
+                assert not list_actors(filters=[("state", "=", "DEAD")])
+
+
+def test_ended_actors_leave_no_journals(cluster: Cluster) -> None:
+    head, far = cluster.add_node(), cluster.add_node(resources={"far": 2})
+    placed = Guest.options(resources={"far": 1}, survives="node")
+    with zray.init(head.directory):
+        guest = placed.remote()
+        zray.get(guest.node.remote(), timeout=30)
+        assert len(journals(head.directory, far.directory)) == 2
+        zray.kill(guest)
+        wait_until(lambda: not journals(head.directory, far.directory), 20)
+    # The home of a remote driver's actor ends with the driver, and tells nobody.
+    with zray.init(f"zray://{head.address}", keys=cluster.keys):
+        guest = placed.remote()
+        zray.get(guest.node.remote(), timeout=30)
+    wait_until(lambda: not journals(head.directory, far.directory), 20)
