@@ -502,7 +502,8 @@ class Node:
     def job_of(self, process: Process) -> str:
         """Return the job a process belongs to, in hex: a driver is one, a worker serves one."""
         if process.role == "driver":
-            return process.identity.hex()
+            # The driver that downloads a worker's packages acts for that worker's job.
+            return str(process.details.get("for_job") or process.identity.hex())
         return self._job_of_worker(process.identity)
 
     def _job_of_worker(self, identity: bytes) -> str:
