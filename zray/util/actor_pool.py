@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from zray import api, current, errors
+from zray.actor import ActorHandle
 from zray.refs import ObjectRef
 
 Call = Callable[[Any, Any], Any]
@@ -19,6 +20,10 @@ Call = Callable[[Any, Any], Any]
 
 class ActorPool:
     """A pool of actors.
+
+    An actor leaves the pool when a call to it fails with ActorDiedError. That call is not repeated,
+    because it may have run. When the last actor has died, each waiting call fails with
+    ActorDiedError until push() adds an actor.
 
     Args:
         actors: handles, of any classes that have the methods called.
@@ -32,6 +37,8 @@ class ActorPool:
         self._by_index: dict[int, ObjectRef[Any]] = {}
         self._next_submitted = 0
         self._next_returned = 0
+        self._last_death: errors.ActorDiedError | None = None
+        """The death that has emptied the pool."""
 
     # -- one by one ----------------------------------------------------------------------------
 
@@ -95,12 +102,24 @@ class ActorPool:
             raise StopIteration("no more results to get")
         while self._next_returned not in self._by_index:
             if self._next_returned >= self._next_submitted:
-                raise errors.OptionError(
-                    "every actor was taken out of this pool and calls wait: push() one",
-                    option="actors",
-                )
+                raise self._without_actors()
             self._next_returned += 1  # Taken by get_next_unordered.
         return self._by_index[self._next_returned]
+
+    def _without_actors(self) -> errors.ZrayError:
+        """Return the error for the next waiting call of an empty pool."""
+        death = self._last_death
+        if death is None:
+            return errors.OptionError(
+                "every actor was taken out of this pool and calls wait: push() one", option="actors"
+            )
+        self._waiting.popleft()  # A loop over has_next() has to end.
+        return errors.ActorDiedError(
+            f"this call did not run, because the last actor of its pool has died: push() a new one"
+            f" and submit the call again. {death}",
+            actor_id=death.actor_id,
+            reason=death.reason,
+        )
 
     def _next_or_error(self) -> Any:
         ref = current.runtime().await_next(self._next_in_order(), list(self._busy))
@@ -120,9 +139,7 @@ class ActorPool:
         if not self.has_next():
             raise StopIteration("no more results to get")
         if not self._busy:
-            raise errors.OptionError(
-                "every actor was taken out of this pool and calls wait: push() one", option="actors"
-            )
+            raise self._without_actors()
         ready, waiting = api.wait(list(self._busy), num_returns=1, timeout=timeout)
         if not ready:
             if ignore_if_timedout:
@@ -134,7 +151,11 @@ class ActorPool:
         """Give its actor the next call; returns what the call had returned, to get."""
         index, actor, made = self._busy.pop(ref)
         del self._by_index[index]
-        self._return(actor)
+        death = _death_of(actor, ref)
+        if death is None:
+            self._return(actor)
+        elif not self._idle and not self._busy:
+            self._last_death = death
         return made
 
     def _return(self, actor: Any) -> None:
@@ -175,6 +196,8 @@ class ActorPool:
         """Leave out what was submitted before, and wait for none of it: it may take long."""
         while self._busy:
             self._done(next(iter(self._busy)))
+        if self._last_death is not None:
+            self._waiting.clear()
 
     # -- members -------------------------------------------------------------------------------
 
@@ -193,4 +216,15 @@ class ActorPool:
         """
         if actor in self._idle or any(actor == busy for _index, busy, _made in self._busy.values()):
             raise ValueError("this actor is in the pool already")
+        self._last_death = None
         self._return(actor)
+
+
+def _death_of(actor: Any, ref: ObjectRef[Any]) -> errors.ActorDiedError | None:
+    """Return the error of a call if it shows that this actor is dead for good."""
+    error = ref.exception() if ref.client.has_error(ref.key) else None
+    if not isinstance(error, errors.ActorDiedError):
+        return None
+    # A call also fails with the error of an argument, which another actor may have computed.
+    is_of_another = isinstance(actor, ActorHandle) and error.actor_id != actor._actor_id.hex()
+    return None if is_of_another and error.actor_id else error
