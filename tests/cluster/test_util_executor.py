@@ -8,11 +8,14 @@ import asyncio
 import concurrent.futures
 import functools
 import itertools
+import multiprocessing
 import operator
 import os
+import sys
 import threading
 import time
 import weakref
+from concurrent.futures.process import BrokenProcessPool
 
 import pytest
 
@@ -308,3 +311,33 @@ def test_a_program_ends_when_its_calls_have_and_a_forked_pool_works_beside_it(pl
     assert "5\n1\nBrokenExecutor\n" in own
     assert printed.count("apple") == 1
     assert printed.count("pear") == 1
+
+
+def count_and_end(path, end, argument):
+    with open(path, "a") as file:
+        file.write("x")
+    end(argument)
+
+
+@pytest.mark.parametrize(
+    ("end", "argument"), [(sys.exit, 2), (sys.exit, "usage"), (os._exit, 1), (int, "no number")]
+)
+def test_a_call_runs_once_and_fails_as_in_a_process_pool(executor, tmp_path, end, argument):
+    spawn = multiprocessing.get_context("spawn")
+    with concurrent.futures.ProcessPoolExecutor(1, spawn) as reference:
+        expected = reference.submit(end, argument).exception(50)
+    error = executor.submit(count_and_end, tmp_path / "runs", end, argument).exception(50)
+    assert isinstance(error, type(expected))
+    assert getattr(error, "code", None) == getattr(expected, "code", None)
+    assert (tmp_path / "runs").read_text() == "x"
+
+
+def test_a_crash_fails_only_its_own_call_and_retries_can_be_asked_for(executor, tmp_path):
+    futures = [executor.submit(os._exit if i == 50 else abs, i) for i in range(100)]
+    crash = futures.pop(50).exception(50)
+    assert isinstance(crash, BrokenProcessPool)
+    assert isinstance(crash, zray.exceptions.WorkerCrashedError)
+    assert [future.result(50) for future in futures] == [i for i in range(100) if i != 50]
+    with Executor(max_retries=1) as retrying:
+        retrying.submit(count_and_end, tmp_path / "runs", os._exit, 1)
+    assert (tmp_path / "runs").read_text() == "xx"

@@ -13,6 +13,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from concurrent.futures.process import BrokenProcessPool
 from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
@@ -83,6 +84,31 @@ class _Ahead:
         self._left = self.count
 
 
+class _BrokenWorkerError(errors.WorkerCrashedError, BrokenProcessPool):
+    """The worker of a call died. Handlers for ProcessPoolExecutor's error catch it too."""
+
+
+class _ExitError(Exception):
+    """Carries a SystemExit to the future. Raised as it is, it would end the worker."""
+
+
+class _Future(RefFuture[T]):
+    """A future with the errors that a future of ProcessPoolExecutor has."""
+
+    def set_exception(self, exception: BaseException | None) -> None:
+        if isinstance(exception, _ExitError):
+            cause, exception = exception, SystemExit(*exception.args)
+            exception.__cause__ = cause
+        elif isinstance(exception, errors.WorkerCrashedError):
+            exception = _BrokenWorkerError(
+                str(exception),
+                pid=exception.pid,
+                exit_code=exception.exit_code,
+                attempts=exception.attempts,
+            )
+        super().set_exception(exception)
+
+
 class _Call:
     """One that has not been handed to the nodes."""
 
@@ -94,7 +120,7 @@ class _Call:
         self.function = function
         self.args = args
         self.kwargs = kwargs
-        self.future: RefFuture[Any] = RefFuture()
+        self.future: RefFuture[Any] = _Future()
 
 
 def places_for(request: Mapping[str, int]) -> int:
@@ -109,7 +135,10 @@ def places_for(request: Mapping[str, int]) -> int:
 
 
 def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    return function(*args, **kwargs)
+    try:
+        return function(*args, **kwargs)
+    except SystemExit as exited:
+        raise _ExitError(*exited.args) from exited
 
 
 def _call_each(function: Callable[..., Any], width: int, /, *args: Any) -> list[Any]:
@@ -124,6 +153,9 @@ class Executor(concurrent.futures.Executor):
     and those of __main__ too. An ObjectRef among the arguments arrives as its value, so that an
     array which many calls take is sent once: ``executor.submit(f, zray.put(array))``.
 
+    A call runs once, unless max_retries or retry_exceptions is given. If its worker dies, its
+    future has a WorkerCrashedError that is also a BrokenProcessPool; the other calls go on.
+
     Args:
         max_workers: calls that run at once, at most; None: as many as the cluster has room for.
             Where that grows meanwhile, more may run for a moment: name resources= to rule it out.
@@ -137,6 +169,8 @@ class Executor(concurrent.futures.Executor):
             raise ValueError(f"max_workers must be greater than 0, and is {max_workers!r}")
         for name in _REFUSED.keys() & task_options:
             raise errors.OptionError(f"{name}: {_REFUSED[name]}", option=name)
+        if not task_options.get("retry_exceptions"):
+            task_options.setdefault("max_retries", 0)
         options = TaskOptions.parse(task_options)
         self._is_named = options.name is not None
         self._request = options.resource_request()
