@@ -4,13 +4,19 @@ What    Results, errors and generators as with joblib's own backends, large arra
         inside of calls; a grid search where scikit-learn is installed.
 """
 
+import multiprocessing
 import os
+import socket
+import tempfile
 import threading
+from types import SimpleNamespace
+from typing import NamedTuple
 
 import joblib
 import numpy as np
 import pytest
 from joblib import Parallel, delayed, parallel_config
+from joblib.externals.loky.process_executor import TerminatedWorkerError
 
 import zray
 from zray.util.joblib import register, register_ray
@@ -110,6 +116,92 @@ def test_threads_of_libraries_are_limited_as_joblib_is_told():
     with parallel_config(backend="zray", n_jobs=2, inner_max_num_threads=3):
         found = Parallel()(delayed(variable)("OMP_NUM_THREADS") for _ in range(4))
     assert found == ["3"] * 4
+
+
+VIEWS = {
+    "whole": lambda array: array,
+    "strided": lambda array: array[::-2, 1::3],
+    "transposed": lambda array: array.T[1:],
+    "ndarray": lambda array: np.asarray(array)[2],
+    "other dtype": lambda array: array.view("i4")[:, 3],
+}
+
+
+@pytest.mark.parametrize("width", [6, 6000])
+@pytest.mark.parametrize("view", VIEWS.values(), ids=VIEWS)
+def test_writes_to_a_memmap_arrive_from_any_depth(tmp_path, view, width):
+    def fill(direct, nested, enclosed):
+        direct += 1
+        nested[0].array += 2
+        enclosed()[...] += 4
+        return type(direct)
+
+    array = np.memmap(tmp_path / "array", "f8", "w+", offset=16, shape=(4, width))
+    part, expected = view(array), np.zeros(array.shape)
+    call = delayed(fill)(part, [SimpleNamespace(array=part)], lambda: part)
+    assert Parallel()([call]) == [type(part)]
+    view(expected)[...] = 7
+    assert array.tobytes() == expected.tobytes()
+
+
+@pytest.mark.parametrize("reason", ["another host", "no name"])
+def test_a_memmap_out_of_reach_can_be_read_and_refuses_writes(tmp_path, monkeypatch, reason):
+    with tempfile.TemporaryFile() as nameless:
+        file = nameless if reason == "no name" else tmp_path / "array"
+        array = np.memmap(file, "f8", "w+", shape=100_000)
+    array[:] = 1
+    if reason == "another host":
+        monkeypatch.setattr(socket, "gethostname", lambda: "elsewhere")
+    assert Parallel()(delayed(total)(part, 1) for part in (array, array[:3])) == [100_000, 3]
+    with pytest.raises(ValueError, match="read-only copy of that numpy"):
+        Parallel()([delayed(array.fill)(2)])
+
+
+class Sample(NamedTuple):
+    data: np.ndarray
+
+
+class Report:
+    def memory_usage(self, deep):
+        return 0
+
+
+def test_a_value_that_only_resembles_an_array_is_an_ordinary_argument():
+    values = [Sample(np.ones(100_000)), Report(), np.bytes_(b"x" * 100_000)]
+    assert Parallel()(delayed(type)(value) for value in values) == list(map(type, values))
+
+
+def test_refs_travel_inside_of_calls():
+    assert Parallel()(delayed(zray.get)([zray.put(i)]) for i in range(4)) == [[0], [1], [2], [3]]
+
+
+def test_a_call_that_can_not_be_pickled_is_an_error_however_late_it_comes():
+    with pytest.raises(zray.errors.SerializationError):
+        Parallel(batch_size=1)(delayed(id)(value) for value in [*range(20), threading.Lock()])
+
+
+def test_an_initializer_runs_once_in_workers_that_run_nothing_else():
+    def mark(letter):
+        os.environ["MARKS"] = os.environ.get("MARKS", "") + letter
+
+    calls = [delayed(variable)("MARKS")] * 8
+    assert Parallel(initializer=mark, initargs=("a",), batch_size=1)(calls) == ["a"] * 8
+    with parallel_config(backend="zray", n_jobs=2, initializer=mark, initargs=("b",)):
+        assert Parallel()(calls) == ["b"] * 8
+    assert Parallel()(calls) == [None] * 8
+
+
+def test_calls_reach_a_multiprocessing_manager():
+    with multiprocessing.get_context("spawn").Manager() as manager:
+        seen = manager.list()
+        Parallel()(delayed(seen.append)(i) for i in range(4))
+        assert sorted(seen) == [0, 1, 2, 3]
+
+
+def test_a_dead_worker_is_the_error_that_it_is_with_loky():
+    with pytest.raises(TerminatedWorkerError) as caught:
+        Parallel()([delayed(os._exit)(1)])
+    assert isinstance(caught.value, zray.errors.WorkerCrashedError)
 
 
 def test_it_has_rays_name_too():

@@ -5,6 +5,7 @@ What    actor_pool       ActorPool: spread calls over a few actors
         multiprocessing  Pool: multiprocessing.Pool on actors
         executor         Executor: concurrent.futures.Executor on tasks
         joblib           register(): joblib, and so scikit-learn, on tasks
+        joblib_batch     how a batch of joblib's calls is pickled: memmaps and large arrays
         collective/      allreduce() and the others, between actors
         gymnasium        VectorEnv: Gymnasium's environments in actors
         completion       as_completed and map_unordered: results in the order they come
