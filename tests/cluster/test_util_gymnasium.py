@@ -5,6 +5,7 @@ What    The same bits for the same seeds in each mode, spaces and infos of all k
 """
 
 import functools
+import multiprocessing
 import os
 import signal
 from typing import Any
@@ -14,15 +15,18 @@ import numpy as np
 import pytest
 from gymnasium import spaces
 from gymnasium.error import AlreadyPendingCallError, ClosedEnvironmentError, NoAsyncCallError
-from gymnasium.vector import AutoresetMode, SyncVectorEnv
+from gymnasium.vector import AsyncVectorEnv, SyncVectorEnv
 
 import zray
+from tests.waiting import wait_until
 from zray.util.gymnasium import VectorEnv
 from zray.util.state import list_actors
 
 pytestmark = pytest.mark.usefixtures("node")
 
 BOX = spaces.Box(-1, 1, (2,), np.float32)
+MODES = [mode.value for mode in getattr(gymnasium.vector, "AutoresetMode", ())] or [None]
+"""Gymnasium 1.0 has no autoreset modes."""
 
 
 class Odd(gymnasium.Env[Any, Any]):
@@ -102,13 +106,14 @@ def assert_same(one, other, where="it"):
         assert one == other, where
 
 
-@pytest.mark.parametrize("mode", AutoresetMode)
+@pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(
     ("makers", "steps"), [(cartpoles(4), 1000), (odd(5), 150)], ids=["CartPole", "odd"]
 )
 def test_each_step_has_the_same_bits(makers, steps, mode):
-    here = SyncVectorEnv(makers, autoreset_mode=mode)
-    there = VectorEnv(makers, num_actors=2, autoreset_mode=mode)
+    options = {"autoreset_mode": mode} if mode else {}
+    here = SyncVectorEnv(makers, **options)
+    there = VectorEnv(makers, num_actors=2, **options)
     assert_same(here.metadata, there.metadata)
     assert (here.observation_space, here.action_space) == (
         there.observation_space,
@@ -123,7 +128,7 @@ def test_each_step_has_the_same_bits(makers, steps, mode):
         assert_same(one, other, f"step {step}")
         ended = one[2] | one[3]
         episodes += ended.sum()
-        if mode is AutoresetMode.DISABLED and ended.any():
+        if mode == "Disabled" and ended.any():
             assert_same(*(each.reset(options={"reset_mask": ended}) for each in (here, there)))
     assert episodes > steps / 10
     there.close()
@@ -146,8 +151,9 @@ def test_environments_are_called_read_and_changed():
         with_actors.set_attr("steps", [1, 2])
     with pytest.raises(ValueError, match="2 seeds for 5"):
         with_actors.reset(seed=[1, 2])
-    with pytest.raises(ValueError, match="reset_mask"):
-        with_actors.reset(options={"reset_mask": np.zeros(5, bool)})
+    if MODES != [None]:
+        with pytest.raises(ValueError, match="reset_mask"):
+            with_actors.reset(options={"reset_mask": np.zeros(5, bool)})
     with_actors.close()
 
 
@@ -168,6 +174,42 @@ def test_a_step_has_two_halves_which_belong_together():
     environments.close()
     with pytest.raises(ClosedEnvironmentError):
         environments.reset()
+
+
+def test_it_has_every_public_name_of_async_vector_env():
+    assert {name for name in dir(AsyncVectorEnv) if name[0] != "_"} <= set(dir(VectorEnv))
+
+
+def test_resets_and_calls_have_two_halves_and_time_limits(tmp_path):
+    environments = VectorEnv(odd(3), num_actors=2, shared_memory=False, copy=False, context=None)
+    environments.reset_async(5)
+    with pytest.raises(NoAsyncCallError):
+        environments.call_wait()
+    assert_same(environments.reset_wait(timeout=20), SyncVectorEnv(odd(3)).reset(seed=5))
+    environments.call_async("render")
+    assert environments.call_wait(timeout=20) == ("step 0",) * 3
+    environments.set_attr("render", functools.partial(wait_until, (tmp_path / "never").exists, 50))
+    environments.call_async("render")
+    with pytest.raises(multiprocessing.TimeoutError) as caught:
+        environments.call_wait(timeout=0.01)
+    assert isinstance(caught.value, zray.exceptions.GetTimeoutError)
+    environments.close(timeout=None, terminate=True)
+    with pytest.raises(ClosedEnvironmentError):
+        environments.step_wait()
+
+
+def test_observation_spaces_may_differ_where_that_is_asked_for():
+    def make(high):
+        env = gymnasium.make("CartPole-v1").unwrapped
+        env.observation_space = spaces.Box(-high, high, (4,), np.float32)
+        return env
+
+    makers = [functools.partial(make, high) for high in (10, 20, 30)]
+    here = SyncVectorEnv(makers, observation_mode="different")
+    there = VectorEnv(makers, num_actors=2, observation_mode="different")
+    assert here.observation_space == there.observation_space
+    assert_same(here.reset(seed=1), there.reset(seed=1))
+    there.close()
 
 
 def test_an_error_names_the_environment_and_the_others_go_on():
@@ -191,6 +233,8 @@ def test_what_cannot_be_made_is_refused_with_its_number():
     for count in (1, 2):
         with pytest.raises(ValueError, match=r"observation spaces: Dict.* 0, Box.* 1"):
             VectorEnv([*odd(1), *cartpoles(1)], num_actors=count)
+    with pytest.raises(RuntimeError, match="observation spaces"):  # As in gymnasium.
+        VectorEnv([*odd(1), *cartpoles(1)], num_actors=1)
     with pytest.raises(ValueError, match="env_fns"):
         VectorEnv([])
     with pytest.raises(ValueError, match="num_actors"):
