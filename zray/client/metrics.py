@@ -7,6 +7,7 @@ Never   lets who counts something wait for the node.
 
 from __future__ import annotations
 
+import math
 import threading
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
@@ -64,7 +65,8 @@ class Metrics:
         key = (HISTOGRAM, name, text, tuple(tags.items()), tuple(boundaries))
         with self._lock:
             values = self._of(key, len(boundaries) + 2)
-            values[bisect_left(boundaries, value)] += 1
+            # NaN is below no boundary.
+            values[len(boundaries) if math.isnan(value) else bisect_left(boundaries, value)] += 1
             values[-1] += value
 
     def _of(self, key: Key, count: int) -> list[float]:

@@ -7,16 +7,18 @@ Never   has a label of a worker, a task or another id of ours: each would be a s
 
 from __future__ import annotations
 
+import math
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
 from itertools import accumulate
 from threading import Lock
-from typing import Any
+from typing import Any, NamedTuple
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
-    HistogramMetricFamily,
     Metric,
 )
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
@@ -26,6 +28,12 @@ from zray.launch.observer import Observer
 from zray.protocol.metric_fields import COUNTER, GAUGE, HISTOGRAM
 
 _LIVE = [["state", "!=", "FINISHED"], ["state", "!=", "FAILED"]]
+_RESERVED_SUFFIXES = ("_total", "_bucket", "_count", "_sum")
+_RESERVED_LABELS = ("le", "quantile")
+_SUFFIXES = {"counter": ("_total",), "gauge": ("",), "histogram": ("", "_bucket", "_count", "_sum")}
+"""The names that a family of each type occupies."""
+_TYPES = {HISTOGRAM: "histogram", COUNTER: "counter", GAUGE: "gauge"}
+"""Of user metrics with clashing names, the type that is first here keeps its name."""
 
 
 def measured(directory: str, growing: Growing) -> tuple[bytes, str]:
@@ -46,9 +54,26 @@ def measured(directory: str, growing: Growing) -> tuple[bytes, str]:
             "own": own_figures["rows"],
         }
     is_whole = not functions["missing"] and not own_figures["missing"]
+    return exposition(growing.told(families(found), is_whole=is_whole)), CONTENT_TYPE_LATEST
+
+
+def exposition(metrics: Iterable[Metric]) -> bytes:
+    """Return metrics in Prometheus's text format."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Families(growing.told(families(found), is_whole=is_whole)))
-    return generate_latest(registry), CONTENT_TYPE_LATEST
+    registry.register(_Families([_conventional(family) for family in metrics]))
+    return generate_latest(registry)
+
+
+def _conventional(family: Metric) -> Metric:
+    """Expose a counter or gauge as untyped if it has a suffix or label reserved for other types."""
+    is_reserved = (family.type == "gauge" and family.name.endswith(_RESERVED_SUFFIXES)) or any(
+        label in sample.labels for sample in family.samples for label in _RESERVED_LABELS
+    )
+    if family.type == "histogram" or not is_reserved:
+        return family
+    untyped = copy(family)
+    untyped.name, untyped.type = family.name + "_total" * (family.type == "counter"), "unknown"
+    return untyped
 
 
 class Growing:
@@ -69,15 +94,21 @@ class Growing:
         with self._asking:
             for family in found:
                 if family.type != "gauge":
-                    family.samples = [self._grown(each) for each in family.samples]
+                    family.samples = list(self._grown(family))
         return found
 
-    def _grown(self, sample: Sample) -> Sample:
-        key = (sample.name, *sorted(sample.labels.items()))
-        last, lost = self._known.get(key, (0.0, 0.0))
-        lost += max(0.0, last - sample.value)
-        self._known[key] = sample.value, lost
-        return sample._replace(value=sample.value + lost)
+    def _grown(self, family: Metric) -> Iterator[Sample]:
+        has_fallen = False
+        for sample in family.samples:
+            key = (sample.name, *sorted(sample.labels.items()))
+            last, lost = self._known.get(key, (0.0, 0.0))
+            # A negative observation lowers a histogram's sum, so the count before it decides.
+            if sample.name != f"{family.name}_sum":
+                has_fallen = sample.value < last
+            if has_fallen:
+                lost += last - sample.value
+            self._known[key] = sample.value, lost
+            yield sample._replace(value=sample.value + lost)
 
 
 class _Families:
@@ -90,6 +121,12 @@ class _Families:
 
 def families(found: dict[str, Any]) -> Iterator[Metric]:
     """Yield the metrics of what a node has said."""
+    built_in = list(_built_in(found))
+    yield from built_in
+    yield from own(found["own"], built_in)
+
+
+def _built_in(found: dict[str, Any]) -> Iterator[Metric]:
     nodes = found["status"]["nodes"]
     yield _gauge("nodes", "Nodes by state", ("State",), _counted((row["state"],) for row in nodes))
     yield _gauge("resources", "What nodes have", ("Name", "State"), _resources(nodes))
@@ -113,45 +150,94 @@ def families(found: dict[str, Any]) -> Iterator[Metric]:
     errors = {tuple(key): many for key, many in found["errors"]}
     yield _gauge("error_kinds", "Errors and deaths by kind", ("Kind", "Name", "Type"), errors)
     problems = len(found["status"]["problems"])
-    yield from own(found["own"])
     yield _gauge("problems", "What somebody should look at", (), {(): problems})
 
 
-def own(nodes: list[list[list[Any]]]) -> Iterator[Metric]:
+class _Series(NamedTuple):
+    """One series of a user's metric: a row of zray/protocol/metric_fields.py, and its time."""
+
+    kind: int
+    name: str
+    text: str
+    tags: list[list[str]]
+    boundaries: list[float]
+    values: list[float]
+    changed_at: float
+
+
+class _FamilyKey(NamedTuple):
+    type: str
+    name: str
+
+
+def own(nodes: list[list[list[Any]]], built_in: Iterable[Metric] = ()) -> Iterator[Metric]:
     """Yield what programs count themselves, summed over nodes; of a gauge the latest value."""
-    series: dict[tuple[Any, ...], list[Any]] = {}
-    for row in (row for rows in nodes for row in rows):
-        kind, name, _text, tags, boundaries, values, at = row
-        key = (name, kind, tuple(map(tuple, tags)))
-        known = series.get(key)
-        if known is not None and kind != GAUGE and known[4] == boundaries:
-            values = [old + new for old, new in zip(known[5], values, strict=True)]
-            at = max(at, known[6])
-        elif known is not None and known[6] > at:
-            continue  # A program that runs now may have other boundaries than the last one had.
-        series[key] = [*row[:5], values, at]
-    families: dict[tuple[str, int], Any] = {}
-    for kind, name, text, tags, boundaries, values, _at in series.values():
-        labels, shown = [key for key, _value in tags], [value for _key, value in tags]
-        made = _KINDS[kind](f"zray_{name}", text, labels=labels)
-        if kind == HISTOGRAM:
-            counts = list(accumulate(values[:-1]))
-            bounds = [*map(str, boundaries), "+Inf"]
-            made.add_metric(shown, list(zip(bounds, counts, strict=True)), values[-1])
+    by_family: dict[_FamilyKey, dict[frozenset[tuple[str, str]], _Series]] = {}
+    for series in (_Series(*row) for rows in nodes for row in rows):
+        name = f"zray_{series.name}"
+        name = name.removesuffix("_total") if series.kind == COUNTER else name
+        by_labels = by_family.setdefault(_FamilyKey(_TYPES[series.kind], name), {})
+        # For Prometheus labels have no order, and an empty label is no label.
+        labels = frozenset(item for item in _labels(series).items() if item[1])
+        by_labels[labels] = _merged(by_labels.get(labels), series)
+    names = _unique_names(by_family, built_in)
+    for key, by_labels in by_family.items():
+        texts = (each.text for each in by_labels.values() if each.text.strip())
+        family = Metric(names[key], next(texts, f"A {key.type} of a program"), key.type)
+        for series in by_labels.values():
+            _add_samples(family, series)
+        yield family
+
+
+def _merged(known: _Series | None, new: _Series) -> _Series:
+    if known is None:
+        return new
+    latest = known if known.changed_at > new.changed_at else new
+    if new.kind == GAUGE or known.boundaries != new.boundaries:
+        return latest  # A program that runs now may have other boundaries than the last one had.
+    return latest._replace(values=[a + b for a, b in zip(known.values, new.values, strict=True)])
+
+
+def _labels(series: _Series) -> dict[str, str]:
+    """Return a series's tags. One with a reserved name gets the prefix that Prometheus uses."""
+    tags, labels = {key: value for key, value in series.tags}, {}
+    for key, value in tags.items():
+        if key.startswith("__") or (series.kind == HISTOGRAM and key in _RESERVED_LABELS):
+            while key in tags or key in labels:
+                key = f"exported_{key}"
+        labels[key] = value
+    return labels
+
+
+def _unique_names(keys: Iterable[_FamilyKey], built_in: Iterable[Metric]) -> dict[_FamilyKey, str]:
+    """Return a name for each family: its own if that is free, else one with zray_user_ in front."""
+    taken = {each.name + suffix for each in built_in for suffix in _SUFFIXES[each.type]}
+    order = list(_TYPES.values())
+    wanted = deque((key, key.name) for key in sorted(keys, key=lambda k: (order.index(k.type), k)))
+    names: dict[_FamilyKey, str] = {}
+    while wanted:
+        key, name = wanted.popleft()
+        occupied = {name + suffix for suffix in _SUFFIXES[key.type]}
+        if occupied & taken:
+            wanted.append((key, name.replace("zray", "zray_user", 1)))
         else:
-            made.add_metric(shown, values[0])
-        # The same: a program that runs now may have other tags.
-        family = families.setdefault((name, kind), made)
-        if family is not made:
-            family.samples += made.samples
-    yield from families.values()
+            names[key] = name
+            taken |= occupied
+    return names
 
 
-_KINDS: dict[int, Any] = {
-    COUNTER: CounterMetricFamily,
-    GAUGE: GaugeMetricFamily,
-    HISTOGRAM: HistogramMetricFamily,
-}
+def _add_samples(family: Metric, series: _Series) -> None:
+    labels = _labels(series)
+    if series.kind != HISTOGRAM:
+        family.add_sample(family.name + _SUFFIXES[family.type][0], labels, series.values[0])
+        return
+    *counts, total = series.values
+    # An infinite boundary is the +Inf bucket, which every histogram has.
+    bounds = [str(each) if each < math.inf else "+Inf" for each in (*series.boundaries, math.inf)]
+    for bound, count in dict(zip(bounds, accumulate(counts), strict=True)).items():
+        family.add_sample(f"{family.name}_bucket", {**labels, "le": bound}, count)
+    family.add_sample(f"{family.name}_count", labels, sum(counts))
+    family.add_sample(f"{family.name}_sum", labels, total)
 
 
 def _functions(rows: list[dict[str, Any]]) -> Iterator[Metric]:

@@ -131,7 +131,7 @@ class Histogram(Metric):
     ) -> None:
         super().__init__(name, description, tag_keys)
         given = [float(each) for each in boundaries or ()]
-        if not given or given[0] <= 0 or given != sorted(set(given)):
+        if not given or not all(each > 0 for each in given) or given != sorted(set(given)):
             raise ValueError(f"boundaries are numbers above 0 that rise, not {boundaries!r}")
         if len(given) > METRIC_BUCKETS_MAX:
             raise ValueError(f"{name} has {len(given)} boundaries: {METRIC_BUCKETS_MAX} at most")
