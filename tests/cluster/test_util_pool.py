@@ -263,3 +263,17 @@ def test_wrong_arguments_are_refused():
         pytest.raises(ValueError, match="chunksize"),
     ):
         pool.map(square, [1], chunksize=0)
+
+
+@pytest.mark.parametrize("chunksize", [1, 2, 10])
+def test_an_error_of_the_iterable_comes_after_the_results_before_it(pool, chunksize):
+    results = pool.imap(abs, (6 // n for n in (3, 2, 1, 0, 1)), chunksize)
+    assert list(itertools.islice(results, 3)) == [2, 3, 6]
+    with pytest.raises(ZeroDivisionError):
+        next(results)
+    assert list(results) == []
+
+
+def test_keyword_arguments_have_the_name_that_multiprocessing_gives_them(pool):
+    assert pool.apply(int, ("11",), kwds={"base": 2}) == 3
+    assert pool.apply_async(int, ("11",), kwds={"base": 2}).get(30) == 3

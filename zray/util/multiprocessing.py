@@ -193,8 +193,15 @@ class ResultIterator:
             self._submit_next()
 
     def _submit_next(self) -> None:
-        calls: list[Call] = [((item,), {}) for item in islice(self._items, self._chunksize)]
-        if not calls:
+        calls: list[Call] = []
+        failure: list[_Failed] = []
+        try:
+            for item in islice(self._items, self._chunksize):
+                calls.append(((item,), {}))
+        except Exception as error:
+            # As in multiprocessing, an error of the iterable is its last result.
+            failure, self._items = [_failed(error)], iter(())
+        if not calls and not failure:
             self._exhausted = True
             return
         position = self._submitted
@@ -202,7 +209,7 @@ class ResultIterator:
 
         def finished(results: list[Any]) -> None:
             with self._changed:
-                self._arrived[position] = results
+                self._arrived[position] = results + failure
                 self._changed.notify_all()
 
         self._pool._submit(_Chunk(self._function, calls, finished))
@@ -387,9 +394,11 @@ class Pool:
         func: Callable[..., Any],
         args: Iterable[Any] = (),
         kwargs: dict[str, Any] | None = None,
+        *,
+        kwds: dict[str, Any] | None = None,
     ) -> Any:
         """Call func(*args, **kwargs) in a worker and return what it returns."""
-        return self.apply_async(func, args, kwargs).get()
+        return self.apply_async(func, args, kwargs, kwds=kwds).get()
 
     def apply_async(
         self,
@@ -398,12 +407,15 @@ class Pool:
         kwargs: dict[str, Any] | None = None,
         callback: Callable[[Any], Any] | None = None,
         error_callback: Callable[[BaseException], Any] | None = None,
+        *,
+        kwds: dict[str, Any] | None = None,
     ) -> AsyncResult:
         """Call func(*args, **kwargs) in a worker; returns at once.
 
         Callbacks get the result or the error, in a thread of zray's: they must not take long.
+        ``kwds`` is the standard library's name for ``kwargs``.
         """
-        chunk = [(tuple(args), dict(kwargs or {}))]
+        chunk = [(tuple(args), {**(kwargs or {}), **(kwds or {})})]
         return self._start(func, [chunk], True, callback, error_callback)
 
     # -- many calls --------------------------------------------------------------------------------
