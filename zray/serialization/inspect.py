@@ -132,7 +132,7 @@ def members(obj: Any) -> Iterator[tuple[str, Any]]:
             yield f"[{index}]", value
     elif isinstance(obj, partial):
         yield from ((".func", obj.func), (".args", obj.args), (".keywords", obj.keywords))
-    elif getattr(getattr(obj, "dtype", None), "hasobject", False) and hasattr(obj, "flat"):
+    elif hasattr(type(obj), "flat") and getattr(getattr(obj, "dtype", None), "hasobject", False):
         for index, value in enumerate(obj.flat):
             yield f".flat[{index}]", value
     elif inspect.isfunction(obj):

@@ -6,6 +6,7 @@ Never   starts a process.
 
 from __future__ import annotations
 
+import ctypes
 import io
 import threading
 from collections import deque
@@ -15,7 +16,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from zray.serialization.inspect import culprits, inspect_serializability
+from zray.serialization.inspect import culprits, inspect_serializability, members
 
 LOCK = threading.Lock()
 
@@ -97,3 +98,8 @@ def test_what_can_be_pickled_is_reported_as_such(capsys: pytest.CaptureFixture[s
 
 def test_depth_bounds_the_search() -> None:
     assert culprits([[[LOCK]]], "v", depth=2) == ["v[0][0]"]
+
+
+def test_listing_members_does_not_run_the_getattr_of_an_object():
+    """ctypes.cdll loads a library for each attribute that it is asked for."""
+    assert isinstance(list(members(ctypes.cdll)), list)
