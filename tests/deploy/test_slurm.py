@@ -21,16 +21,20 @@ SCRIPT = DEPLOY / "slurm.sh"
 SRUN = r"""
 printf 'srun %s\n' "$*" >>"$PLAY/log"
 hosts=""
+tasks=${SLURM_NTASKS:-}
 while :; do
   case "$1" in
     --nodelist=*) hosts=${1#*=}; shift ;;
     --nodes=*) nodes=${1#*=}; shift ;;
+    --ntasks=*) tasks=${1#*=}; shift ;;
     -*) shift ;;
     *) break ;;
   esac
 done
 count=$(tr , '\n' <<<"$hosts" | wc -l)
 [ "$count" -eq "$nodes" ] || { echo "srun: $nodes nodes, and $count in the list" >&2; exit 1; }
+# As in Slurm 22.05, the job's number of tasks overrides --ntasks-per-node.
+[ "${tasks:-$nodes}" -eq "$nodes" ] || { echo "srun: $tasks tasks on $nodes nodes" >&2; exit 1; }
 pids=""
 for host in ${hosts//,/ }; do
   HOST=$host SLURMD_NODENAME=$host "$@" &
@@ -58,6 +62,7 @@ def job(play: Play, hosts: str, **more: str) -> dict[str, str]:
     return {
         "SLURM_JOB_ID": "70001",
         "SLURM_JOB_NODELIST": hosts,
+        "SLURM_NTASKS": str(len(hosts.split(","))),
         "SLURM_SUBMIT_DIR": str(play.folder / "home"),
         "HOST": hosts.split(",")[0],
         **more,
@@ -92,6 +97,14 @@ def test_every_node_tells_its_own_name_and_all_have_the_same_ports_and_keys(slur
         assert value(head, option) == value(member, option)
     (made,) = slurm.told("keygen")
     assert made.split()[-1] == value(head, "--keys")
+
+
+def test_each_host_gets_one_node_whatever_number_of_tasks_the_job_has(slurm):
+    done = slurm.run(SCRIPT, "program.py", **job(slurm, "a1,b2", SLURM_NTASKS="8"))
+    assert done.returncode == 0, done.stderr
+    assert len(slurm.told("start")) == 2
+    # sbatch refuses --ntasks above the number of nodes if the script limits the tasks per node.
+    assert "#SBATCH --ntasks" not in SCRIPT.read_text()
 
 
 def test_one_node_is_a_cluster_too(slurm):

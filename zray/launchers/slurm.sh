@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 #SBATCH --job-name=zray
 #SBATCH --nodes=2
-#SBATCH --ntasks-per-node=1
 #SBATCH --time=01:00:00
 #SBATCH --signal=B:TERM@60
 #
@@ -36,10 +35,12 @@ steps=()
 # on HOST,HOST… COMMAND…: runs the command once on each of these hosts. The step sees all CPUs of
 # the job there and shares them with the steps beside it.
 on() {
-  local list=$1 commas
+  local list=$1 commas count
   shift
   commas=${list//[^,]/}
-  srun --nodelist="$list" --nodes=$((${#commas} + 1)) --ntasks-per-node=1 \
+  count=$((${#commas} + 1))
+  # Without --ntasks, srun takes the job's SLURM_NTASKS and ignores --ntasks-per-node.
+  srun --nodelist="$list" --nodes="$count" --ntasks="$count" --ntasks-per-node=1 \
     --overlap --cpu-bind=none --kill-on-bad-exit=0 "$@"
 }
 
