@@ -315,7 +315,7 @@ def test_what_keeps_the_page_from_being_served_is_said_with_its_remedy(
     )
     missing = run_page(address, path=str(tmp_path))
     assert missing.returncode == 1
-    assert "pip install 'zray[page]'" in missing.stderr
+    assert "pip install prometheus-client starlette uvicorn" in missing.stderr
     open_to_all = run_page(address, "--host", "0.0.0.0")
     assert open_to_all.returncode == 2
     assert "ssh -L" in open_to_all.stderr

@@ -61,7 +61,7 @@ def mypy_errors(pytestconfig: pytest.Config) -> Errors:
 @pytest.fixture(scope="module")
 def pyright_errors(tmp_path_factory: pytest.TempPathFactory) -> Errors:
     if importlib.util.find_spec("pyright") is None:
-        pytest.skip("pyright is not installed: pip install 'zray[dev]'")
+        pytest.skip("pyright is not installed: pip install '.[dev]'")
     project = tmp_path_factory.mktemp("pyright")
     # pyright looks for files below its settings only.
     shutil.copytree(PROGRAMS, project / PROGRAMS.name)

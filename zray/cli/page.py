@@ -19,7 +19,8 @@ def page(directory: str, options: dict[str, Any]) -> int:
         if (missing.name or "zray").startswith("zray"):
             raise
         raise errors.ClusterError(
-            f"the page needs {missing.name}, which is not installed: pip install 'zray[page]'"
+            f"the page needs {missing.name}, which is not installed:"
+            " pip install prometheus-client starlette uvicorn"
         ) from None
     serve(directory, tell=lambda address: print(address, flush=True), **options)
     return 0

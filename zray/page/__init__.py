@@ -2,7 +2,7 @@
 
 What    A process beside a node, which asks it once a second while somebody looks.
 Never   changes anything; is imported by what runs tasks: starlette, uvicorn and prometheus-client
-        are for it alone (the extra zray[page]).
+        are for it alone (the extra "page").
 
 Map (P = pure machine, S = shell)
 
