@@ -129,7 +129,7 @@ def test_variables_that_are_read_at_start_up_take_effect(project):
     variables = {
         "PYTHONPATH": "inside",
         "LD_LIBRARY_PATH": str(project),
-        "TZ": "XXX-5",
+        "TZ": "ABC-5",
         "PYTHONHASHSEED": "0",
         "PYTHONOPTIMIZE": "2",
     }
@@ -276,6 +276,21 @@ def test_requirements_bring_their_files_to_a_node_that_lacks_them(tmp_path, cach
     monkeypatch.chdir(tmp_path)
     shutil.rmtree(project)
     assert ray.get(call.remote(sent), timeout=55) == [1.0, 1, 3]
+
+
+def test_a_detached_actor_gets_a_wheel_that_its_node_lacks(tmp_path, cache):
+    wheel = make_wheel(tmp_path, "detached_of_test")
+
+    @ray.remote(lifetime="detached", num_cpus=1, runtime_env={"pip": [wheel], "env_vars": cache})
+    class Has:
+        def value(self):
+            return __import__("detached_of_test").VALUE
+
+    sent = ray.put([Has])  # Serializing the class sends its files.
+    os.unlink(wheel)
+    actor = ray.get(sent)[0].remote()
+    assert ray.get(actor.value.remote(), timeout=50) == 1
+    ray.kill(actor)
 
 
 def test_packages_are_installed_once_for_many(tmp_path, cache):
