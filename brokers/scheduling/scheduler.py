@@ -307,6 +307,7 @@ class Scheduler:
             self.pump()  # Who holds what they need may have waited for long enough.
         spare = sum(len(pool) for env, pool in self.idle.items() if is_plain(env)) - self.pool_size
         if self.ended_jobs:  # The last workers of an ended job go by and by.
+            self.books.drop_shapes(lambda shape: ends_with(shape.env) in self.ended_jobs)
             used = {worker.env for worker in self.workers.values()}
             self.ended_jobs.intersection_update([*map(job_of, used), *map(ends_with, used)])
         for env, pool in list(self.idle.items()):

@@ -92,6 +92,17 @@ def test_a_worker_that_has_served_one_job_never_serves_another() -> None:
     assert not served[A] & served[B]
 
 
+def test_a_job_that_ends_before_its_last_task_is_reported_leaves_no_shape() -> None:
+    scheduler = _scheduler()
+    _submit(scheduler, A)
+    (run,) = _commands(scheduler, Run)
+    scheduler.client_died(A)
+    scheduler.job_ended(A.hex())
+    scheduler.worker_died(run.worker, "")
+    scheduler.retire(1.0, 60.0)
+    assert not scheduler.running
+
+
 def test_fresh_workers_are_taken_before_any_is_forked() -> None:
     scheduler = _scheduler()
     fresh = set(scheduler.workers)

@@ -34,9 +34,9 @@ def is_successor(heir: dict[str, Any], node: dict[str, Any]) -> bool:
 
 
 def is_alive_at(node_id: str) -> bool:
-    return any(
-        (row["state"], row["home_id"]) == ("ALIVE", node_id) for row in list_actors(detail=True)
-    )
+    # A killed node counts as alive, and is missing from the answer, until its lease has expired.
+    rows = list_actors(detail=True, raise_on_missing_output=False)
+    return any((row["state"], row["home_id"]) == ("ALIVE", node_id) for row in rows)
 
 
 def journals(*directories: str) -> list[Path]:
@@ -68,7 +68,9 @@ def test_a_name_is_found_on_every_node_round_after_round(place: Place) -> None:
                 wait_until(lambda: is_alive_at(nodes[heir]["node"]), 30)  # noqa: B023
                 assert zray.get_actor("guest", namespace="n")._actor_id == actor_id
                 assert named.remote()._actor_id == actor_id
-                assert not list_actors(filters=[("state", "=", "DEAD")])
+                assert not list_actors(
+                    filters=[("state", "=", "DEAD")], raise_on_missing_output=False
+                )
 
 
 def test_ended_actors_leave_no_journals(cluster: Cluster) -> None:
