@@ -8,6 +8,7 @@ Map (P = pure machine, S = shell)
 
     dispatcher.py   P  placement, lives, the budget of restarts (who has a name: gcs/rules.py;
                        gcs/replica.py frees those of a node that died)
+    recent_names.py P  the latest named actors, to explain a failed lookup
     shared_hosts.py P  workers that many actors share
     ends.py         P  who waits for the end of an actor that is under way
     news.py         S  what callers are told of an actor's end, and when
