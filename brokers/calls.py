@@ -290,6 +290,9 @@ def _create_actor(
             node.objects.actor_ended(identity)
             node.catalog.actor_died(identity)
             node.shared_tables.actor_died(identity, keeps_name=False)
+            # An interrupted creator reads this answer before it sends its next request.
+            text = f"actor {details['name']!r} was given up by its creator or its job"
+            node.post.answer(process, None, errors.ActorDiedError(text, actor_id=identity.hex()))
         else:
             begin()
             node.post.answer(process, True)

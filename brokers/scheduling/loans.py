@@ -36,7 +36,10 @@ _SEEK_S = 0.001
 
 WORK_MAIL = frozenset((messages.FINISHED, messages.MADE_AGAIN, messages.ACTOR_STARTED))
 WORK_CALLS = frozenset(
-    (messages.RECLAIMED, messages.ACTOR_EXIT, messages.BLOCKED, messages.UNBLOCKED)
+    (
+        *(messages.RECLAIMED, messages.ACTOR_EXIT, messages.ACTOR_KILLED),
+        *(messages.BLOCKED, messages.UNBLOCKED),
+    )
 )
 """What a lent worker tells of its work: for who has borrowed it."""
 _BOTH_CALLS = frozenset((messages.BLOCKED, messages.UNBLOCKED))

@@ -2,7 +2,7 @@
 
 What    node: one for all tests of a module. own_node: one for a single test, which may kill it.
         ``pytest.mark.node(num_cpus=4)`` on the module (or, for own_node, on a test) gives the
-        options of init(); two CPUs where it says nothing. A module with the mark ``any_driver``
+        options of init(); two CPUs where it says nothing. A test with the mark ``any_driver``
         runs twice, the second time from a zray:// driver; with --elsewhere every module runs in
         that role alone. The mark ``on_the_node`` leaves a test out of it.
         place: a folder for one test's nodes, programs and last started node.

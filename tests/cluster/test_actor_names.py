@@ -184,6 +184,7 @@ def test_who_asks_for_an_actor_that_ends_waits_until_it_has(tmp_path):
         assert taken.result(20) in (1, 2)
 
 
+@pytest.mark.any_driver
 def test_a_creation_that_ctrl_c_has_ended_leaves_no_name_taken():
     """At any moment of it: each round is interrupted a little later."""
     main = threading.main_thread().ident

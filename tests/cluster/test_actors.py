@@ -14,7 +14,11 @@ from tests.cluster.observing import keep_printed
 from tests.waiting import wait_until
 from zray.exceptions import ActorDiedError, SerializationError, TaskError
 
-pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.node(num_cpus=4, namespace="here")]
+pytestmark = [
+    pytest.mark.usefixtures("node"),
+    pytest.mark.node(num_cpus=4, namespace="here"),
+    pytest.mark.any_driver,
+]
 
 
 @pytest.fixture(params=["process", "shared"])

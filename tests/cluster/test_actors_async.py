@@ -11,7 +11,7 @@ import pytest
 import zray
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.any_driver]
 MOMENT_S = 0.01
 
 

@@ -18,7 +18,11 @@ from tests.cluster.programs import PAUSE_S, Counter, double, wait_for
 from tests.waiting import wait_until
 from zray.current import runtime
 
-pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.node(namespace="api")]
+pytestmark = [
+    pytest.mark.usefixtures("node"),
+    pytest.mark.node(namespace="api"),
+    pytest.mark.any_driver,
+]
 
 
 @zray.remote

@@ -14,7 +14,7 @@ import zray
 from tests.cluster.programs import count_to, double, wait_for
 from zray.current import runtime
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.any_driver]
 
 
 @zray.remote

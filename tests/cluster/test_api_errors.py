@@ -16,7 +16,11 @@ import pytest
 import zray
 from zray import errors
 
-pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.node(resources={"licence": 1})]
+pytestmark = [
+    pytest.mark.usefixtures("node"),
+    pytest.mark.node(resources={"licence": 1}),
+    pytest.mark.any_driver,
+]
 PAUSE_S = 0.005
 
 
@@ -122,6 +126,7 @@ def test_a_wrong_option_is_named(kind, options, named):
         take(**options)
 
 
+@pytest.mark.on_the_node("in a cluster it waits for a node that could run it")
 def test_a_task_that_can_never_run_says_so_at_once():
     with pytest.raises(errors.TaskUnschedulableError, match="99 CPU") as caught:
         add.options(num_cpus=99).remote(1)

@@ -14,7 +14,7 @@ from tests.cluster.programs import echo
 from tests.waiting import wait_until
 from zray.exceptions import TaskCancelledError, TaskError
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.any_driver]
 MOMENT_S, SHORT_S, LONG_S = 0.01, 0.5, 60.0
 """How long tasks and methods take; the tests themselves never sleep."""
 

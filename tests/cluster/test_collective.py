@@ -17,7 +17,7 @@ from tests.cluster.ranks import Rank, check_operations, each_operation, on_all, 
 from tests.waiting import wait_until
 from zray.errors import CollectiveError
 
-pytestmark = [pytest.mark.usefixtures("node")]
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.any_driver]
 
 SIZE = 3
 

@@ -12,7 +12,7 @@ import zray
 from tests.cluster.programs import count_to, echo
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.any_driver]
 
 
 @zray.remote

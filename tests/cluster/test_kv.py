@@ -9,7 +9,7 @@ import pytest
 import zray
 from zray.util import kv
 
-pytestmark = pytest.mark.node(num_cpus=1)
+pytestmark = [pytest.mark.node(num_cpus=1), pytest.mark.any_driver]
 
 
 def test_a_value_is_found_until_it_is_deleted(node):

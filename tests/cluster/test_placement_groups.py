@@ -37,7 +37,7 @@ from zray.util import (
     remove_placement_group,
 )
 
-pytestmark = pytest.mark.node(num_cpus=4, resources={"disk": 2})
+pytestmark = [pytest.mark.node(num_cpus=4, resources={"disk": 2}), pytest.mark.any_driver]
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ from zray.current import runtime
 from zray.util import ActorPool, as_completed, map_unordered
 from zray.util.queue import Empty, Full, Queue
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.any_driver]
 
 
 @zray.remote

@@ -15,19 +15,15 @@ import zray
 from zray.testing import Cluster
 
 
-def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Choose the nodes and the role of the driver."""
-    is_elsewhere = metafunc.config.getoption("--elsewhere")
-    kinds = ["elsewhere"] if is_elsewhere else ["one node", "three nodes"]
-    metafunc.parametrize("nodes", kinds, indirect=True, scope="module")
-
-
-@pytest.fixture(scope="module", autouse=True)
+@pytest.fixture(scope="module", params=["one node", "three nodes"], autouse=True)
 def nodes(request: Any) -> Iterator[None]:
     """Connect this process to one node, then to three."""
     # Workers that unit tests have made in this process have set it.
     os.environ.pop("OMP_NUM_THREADS", None)
+    is_elsewhere = request.config.getoption("--elsewhere")
     if request.param == "one node":
+        if is_elsewhere:
+            pytest.skip("an embedded node takes no zray:// driver")
         with zray.init(address="local", num_cpus=4, namespace="compat"):
             yield
         return
@@ -35,7 +31,7 @@ def nodes(request: Any) -> Iterator[None]:
         for cpus in (0, 2, 2):
             made.add_node(num_cpus=cpus)
         where: dict[str, Any] = {"address": made.address}
-        if request.param == "elsewhere":
+        if is_elsewhere:
             where = {"address": f"zray://{made.nodes[0].address}", "keys": made.keys}
         with zray.init(**where, namespace="compat"):
             yield
