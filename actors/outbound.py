@@ -13,7 +13,7 @@ from typing import Any
 
 from zray.client.runtime import Runtime
 from zray.protocol import messages, outcome
-from zray.protocol.ids import node_of
+from zray.protocol.ids import node_of, object_id
 from zray.protocol.limits import CALLS_MAX, PROTOCOL_VERSION, RESULT_LINGER_MAX_US, RESULT_LINGER_US
 from zray.protocol.packing import pack_bytes, packb
 from zray.session.outbox import MailboxMessage, packed
@@ -58,6 +58,8 @@ class Outbound:
         """What has to leave ahead of a reply."""
         self._credit: dict[tuple[bytes, int], int] = {}
         """Items consumed, by generator; -1: its consumer has gone."""
+        self._limits: dict[tuple[bytes, int], int] = {}
+        """By generator that has had to wait: the credit that it last had to exceed."""
         self._movers: dict[tuple[bytes, int], Callable[[], None]] = {}
 
     def results(
@@ -245,7 +247,15 @@ class Outbound:
     def has_room(self, client: bytes, number: int, sent: int, backlog: int) -> bool:
         """Whether a generator that has sent so many items may run on (or must end)."""
         credit = self._credit.get((client, number), -1)
-        return credit < 0 or sent - credit < backlog
+        if credit < 0 or sent - credit < backlog:
+            return True
+        self._limits[(client, number)] = sent - backlog
+        return False
+
+    def stalled(self) -> list[bytes]:
+        """Return the ids of the generators that wait for their consumers (any thread)."""
+        limits = list(self._limits.items())
+        return [object_id(*key) for key, limit in limits if 0 <= self._credit.get(key, -1) <= limit]
 
     def is_abandoned(self, client: bytes, number: int) -> bool:
         """Whether the consumer has gone."""
@@ -267,6 +277,7 @@ class Outbound:
     def end_stream(self, client: bytes, number: int) -> None:
         """A generator has ended."""
         self._credit.pop((client, number), None)
+        self._limits.pop((client, number), None)
         self._movers.pop((client, number), None)
 
 

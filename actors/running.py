@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from operator import attrgetter
 from types import FrameType
 from typing import Any
 
 from zray.client.execution import Execution
-from zray.client.report import ROWS_MAX, awaited, stack_of
+from zray.client.report import ROWS_MAX, awaited, fold_rows, stack_of
 from zray.protocol.ids import object_id
 from zray.protocol.method_names import name_of
+from zray.session.account import folded
 
 from .actor_runner import ActorRunner
 from .call_runner import CallRunner
@@ -30,6 +32,8 @@ _TASK_CODES = (
 )
 _CALL_CODE = CallRunner.execute.__code__
 _INIT_CODE = ActorRunner._make.__code__
+_READ_S = 0.2
+"""The time for reading the inbox: the node waits for the answer for PROCESS_STATE_S."""
 
 
 class Running:
@@ -52,16 +56,19 @@ class Running:
             stacks: whether to say where each run is.
         """
         # What lies unread in the inbox waits as well.
-        self._workplace.runtime.read_pending(ROWS_MAX)
+        runtime, until = self._workplace.runtime, time.monotonic() + _READ_S
+        while not runtime.read_pending(ROWS_MAX) and time.monotonic() < until:
+            continue
         running: list[dict[str, Any]] = []
         for frame in threads.values():
             running.extend(self._of_thread(frame, stacks))
         running.extend(self._of_loop(stacks))
         queued = self._queued()
         return {
-            "running": running[:ROWS_MAX],
-            "queued": queued[:ROWS_MAX],
-            "queued_count": len(queued),
+            "running": fold_rows(running, ROWS_MAX, ("name", "actor")),
+            "queued": queued,
+            "queued_count": sum(row["count"] for row in queued),
+            "unread": self._workplace.outbound.stalled()[:ROWS_MAX],
         }
 
     # -- what runs -------------------------------------------------------------------------------
@@ -115,17 +122,20 @@ class Running:
         actors = self._actors
         names = {actor: each.class_name for actor, each in list(actors.instances.items())}
         rows: list[dict[str, Any]] = []
-        for item in list(self._workplace.queue.items):
-            if type(item) is ActorCall:
-                rows.append(_waiting(item, names))
-            elif type(item) is TaskRange and item.direct:
-                task = object_id(item.client, item.first + item.next)
-                rows.append({"task": task, "name": item.name_of(item.next), "actor": b""})
+        queue = self._workplace.queue
+        items = list(queue.items)
+        for item in (queue.running, *(each for each in items if type(each) is not ActorCall)):
+            if type(item) is TaskRange and item.direct:
+                low, high = item.next, item.high
+                if low < high:
+                    row = {"task": object_id(item.client, item.first + low), "actor": b""}
+                    rows.append({**row, "name": item.name_of(low), "count": high - low})
             elif type(item) is ActorStart:
                 name = f"{item.details['class']}.__init__"
-                rows.append({"task": item.actor, "name": name, "actor": item.actor})
-        rows += [_waiting(call, names) for call in actors.waiting_calls()]
-        return rows
+                rows.append({"task": item.actor, "name": name, "actor": item.actor, "count": 1})
+        calls = [each for each in items if type(each) is ActorCall] + actors.waiting_calls()
+        kind_of = attrgetter("actor", "method")
+        return rows + folded(calls, ROWS_MAX, lambda call: _waiting(call, names), kind_of)
 
 
 def _run(running: Execution, since_s: float | None, *, direct: bool) -> dict[str, Any]:

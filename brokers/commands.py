@@ -364,7 +364,7 @@ def _record(node: NodeParts, command: dispatcher.Record) -> None:
         is_free = node.cluster is None or node.cluster.hosting.died(command.actor)
         node.shared_tables.actor_died(command.actor, keeps_name=not is_free)
     else:
-        place = (actor.state, actor.worker or b"", actor.incarnation, actor.restarts_left)
+        place = (actor.reported_state, actor.worker or b"", actor.incarnation, actor.restarts_left)
         node.catalog.actor_changed(actor.actor, *place)
         node.shared_tables.actor_changed(actor.actor, *place)
         node.actor_ends.changed(actor.actor)

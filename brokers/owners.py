@@ -70,8 +70,7 @@ class Owners:
         # The watchers forget an actor when they learn of its death, or when its home is here.
         remote = () if self.watchers is None else self.watchers.by_actor
         local = self._dispatcher.actors
-        for actor in sorted(
-            each for each in self._watched if not (each in local or each in remote)
-        ):
+        dead = [each for each in self._watched if each not in local and each not in remote]
+        for actor in sorted(dead):
             self._watched.remove(actor)
             self._on_end(actor.hex())

@@ -165,6 +165,11 @@ class Actor:
         """Its worker is to end it: nothing calls that off."""
 
     @property
+    def reported_state(self) -> str:
+        """Its state for people: it is RESTARTING until the constructor of a restart has ended."""
+        return RESTARTING if self.state == STARTING and self.incarnation else self.state
+
+    @property
     def ends_with(self) -> str:
         """Its owner in hex: the driver, a detached actor above it, or itself if it is detached."""
         if self.details["detached"]:

@@ -333,9 +333,8 @@ class Groups:
             total.update(+Counter(amounts))
         for queue in self._waiting.values():
             group = next(iter(queue.values()))
-            if all(units <= total[name] for name, units in group.missing.items()) and self._plan(
-                group
-            ):
+            may_fit = all(units <= total[name] for name, units in group.missing.items())
+            if may_fit and self._plan(group):
                 # One at a time: the load table does not yet show what this plan takes of this node.
                 self._free = None
                 return

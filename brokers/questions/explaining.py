@@ -271,6 +271,7 @@ def _unready_actor(actor: Actor, about: Mapping[str, Any] | None) -> Row:
 
 def _placed_actor(node: Parts, actor: Actor) -> Row:
     name = actor.details["class"]
+    state = "RESTARTING" if actor.incarnation else "PENDING_CREATION"
     if actor.worker is not None:
         place = f"worker {actor.worker.hex()} of node {node_of(actor.worker).hex()}"
         following = [_to(actor.worker, actor.actor)]
@@ -283,10 +284,9 @@ def _placed_actor(node: Parts, actor: Actor) -> Row:
             text = f"its __init__ is to run, or runs, at {place}"
             if actor.is_journaled and actor.incarnation:
                 text = f"it comes back as it was at {place}: calls that had ended run once more"
-            return row("actor", "PENDING_CREATION", text, name=name, next=following)
+            return row("actor", state, text, name=name, next=following)
         assert actor.state == ALIVE
         return row("actor", "ALIVE", f"it lives at {place}", name=name, next=following)
-    state = "RESTARTING" if actor.incarnation else "PENDING_CREATION"
     return waiting.actor(node, actor, state)
 
 
@@ -370,6 +370,15 @@ def _worker(pid: int, state: Mapping[str, Any], about: bytes) -> Row:
     running = state.get("running", [])
     mine = [run for run in running if about in (run["task"], run["actor"], b"")] or running
     text, place = _place_at(state, about)
+    unread = state.get("unread", [])
+    tasks = [about] if about in unread else [run["task"] for run in mine]
+    if tasks and set(tasks) <= set(unread):
+        name = next((run["name"] for run in running if run["task"] == tasks[0]), "a method")
+        text = (
+            f"pid {pid}{text}: runs {name}, a generator that waits for its reader, process"
+            f" {owner_of(tasks[0]).hex()}, to take the items that it has yielded"
+        )
+        return row("worker", "WAITS", text, pid=pid, name=name, queue_position=place)
     if not running:
         idle = "it runs nothing, and what was sent to it has not come or has ended"
         return row("worker", "IDLE", f"pid {pid}: {text or idle}", pid=pid)
@@ -397,9 +406,9 @@ def _place_at(state: Mapping[str, Any], about: bytes) -> tuple[str, int | None]:
     """Return where in the worker's queue something is, in words and as a number from 1 on."""
     queued = state.get("queued", [])
     for position, each in enumerate(queued, 1):
-        if each["task"] == about:
+        if each["task"] == about and each.get("count", 1) == 1:
             return f", where it is number {position} of {state['queued_count']} that wait", position
-    of_actor = sum(each["actor"] == about for each in queued) if about else 0
+    of_actor = sum(each.get("count", 1) for each in queued if about and each["actor"] == about)
     return (f", where {_count(of_actor, 'call')} wait for it", None) if of_actor else ("", None)
 
 

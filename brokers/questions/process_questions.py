@@ -135,6 +135,8 @@ def check_state(state: dict[str, Any]) -> None:
         _rows(state.get("running", []), direct=bool, name=str)
         and _rows(state.get("queued", []), name=str)
         and _rows(state.get("held", []), name=str)
+        and _rows(state.get("unsent", []), name=str)
+        and _ids(state.get("unread", []))
         and _threads(state.get("threads", []))
         and _ids(state.get("awaited", []))
         and _about(state.get("about", {}))
@@ -150,6 +152,7 @@ def _rows(rows: Any, **fields: type) -> bool:
         and _is_id(row.get("task"))
         and (row.get("actor") == b"" or _is_id(row.get("actor")))
         and all(type(row.get(name)) is kind for name, kind in fields.items())
+        and type(row.get("count", 1)) is int
         and _where(row)
         for row in rows
     )

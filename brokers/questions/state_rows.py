@@ -168,7 +168,7 @@ def _actor_row(node: Parts, actor: Actor) -> dict[str, Any]:
     return {
         "actor_id": actor.actor.hex(),
         "class_name": details["class"],
-        "state": "DEPENDENCIES_UNREADY" if waits else _ACTOR_STATES[actor.state],
+        "state": "DEPENDENCIES_UNREADY" if waits else _ACTOR_STATES[actor.reported_state],
         "name": details["name"] or "",
         "ray_namespace": details["namespace"] or "",
         "job_id": details["env"].get(JOB_VARIABLE, ""),

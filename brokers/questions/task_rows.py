@@ -175,18 +175,15 @@ def _said(node: Parts, said: Said) -> Iterator[Block]:
                 yield _of_run(run, "RUNNING", {**at, **_since(run)})
         for run in state.get("queued", ()):
             yield _of_run(run, "SUBMITTED_TO_WORKER", {**at, **_waiting_since(run)})
-        for held in state.get("held", ()):
-            kind = "ACTOR_TASK" if held["actor"] else "NORMAL_TASK"
-            row = _row(
-                held["name"], "PENDING_ARGS_AVAIL", kind, identity, **own, **_waiting_since(held)
-            )
-            row["actor_id"] = held["actor"].hex()
-            yield _whole(row, held["task"])
+        for run in state.get("held", ()):
+            yield _of_run(run, "PENDING_ARGS_AVAIL", {**own, **_waiting_since(run)})
+        for run in state.get("unsent", ()):
+            yield _of_run(run, "PENDING_NODE_ASSIGNMENT", own)
 
 
 def _of_run(run: Mapping[str, Any], state: str, at: dict[str, Any]) -> Block:
     kind = "ACTOR_TASK" if run["actor"] else "NORMAL_TASK"
-    row = _row(run["name"], state, kind, owner_of(run["task"]), **at)
+    row = _row(run["name"], state, kind, owner_of(run["task"]), count=run.get("count", 1), **at)
     row["actor_id"] = run["actor"].hex()
     return _whole(row, run["task"])
 

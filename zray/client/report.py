@@ -22,11 +22,13 @@ from zray.client.runtime import Runtime
 from zray.protocol import frames, messages
 from zray.protocol.limits import PROCESS_STATE_BYTES_MAX
 from zray.session import account
+from zray.session.account import Row
 from zray.session.watch import Watch
 
 ROWS_MAX = 1000
-"""Of each kind of thing that waits or runs here, so many are named."""
+"""Of each kind of thing that waits or runs here, so many are named; the rest are counted."""
 
+_ROWS_MIN = 20
 _FRAMES_MAX = 30
 _AWAIT_KEYS = Runtime.await_keys.__code__
 _WAIT_UNTIL = Client.wait_until.__code__
@@ -73,6 +75,7 @@ def state_of(runtime: Runtime, about: bytes | None, details: Details | None) -> 
         found.update(details(threads, about is not None))
     with runtime.lock:
         found["held"] = account.held(runtime.session, ROWS_MAX)
+        found["unsent"] = account.unsent(runtime.session, ROWS_MAX)
         if about:
             found["about"] = account.about(runtime.session, about)
     if about is not None:
@@ -170,10 +173,29 @@ def _line(frame: FrameType) -> str:
 
 
 def bounded(state: dict[str, Any]) -> dict[str, Any]:
-    """Return as much of what is to be said as one message may have, the stacks going first."""
-    for cut in (None, "threads", "queued", "held", "running"):
-        if cut is not None:
-            state = {**state, cut: state.get(cut, [])[:20] if cut != "threads" else []}
-        if len(frames.pack(messages.STATE, 0, state)) <= PROCESS_STATE_BYTES_MAX:
-            return state
-    return {"pid": state["pid"]}
+    """Return as much as one message may have: the stacks go first, then detail, never counts."""
+    if _fits(state):
+        return state
+    state = {**state, "threads": []}
+    for columns in (("name", "actor"), ("name",), ()):
+        for part in ("queued", "unsent", "held", "running"):
+            if _fits(state):
+                return state
+            state[part] = fold_rows(state.get(part, []), _ROWS_MIN, columns)
+    return state if _fits(state) else {"pid": state["pid"]}
+
+
+def _fits(state: dict[str, Any]) -> bool:
+    return len(frames.pack(messages.STATE, 0, state)) <= PROCESS_STATE_BYTES_MAX
+
+
+def fold_rows(rows: list[Row], listed: int, columns: tuple[str, ...]) -> list[Row]:
+    """Keep the first rows, and merge those of the rest that agree in these columns."""
+    rest = account.folded(
+        rows[listed:],
+        0,
+        lambda row: row if "name" in columns else {**row, "name": "other"},
+        lambda row: (bool(row["actor"]), row.get("direct"), *map(row.get, columns)),
+        lambda row: row.get("count", 1),
+    )
+    return rows[:listed] + rest

@@ -56,7 +56,8 @@ _TASKS = StateClass(
         "type": "NORMAL_TASK or ACTOR_TASK",
         "state": (
             "PENDING_ARGS_AVAIL: waits for its arguments, in the process that submitted it."
-            " PENDING_NODE_ASSIGNMENT: waits for a worker. SUBMITTED_TO_WORKER: waits at one."
+            " PENDING_NODE_ASSIGNMENT: waits for a worker, or for its actor to have one or to"
+            " catch up. SUBMITTED_TO_WORKER: waits at a worker."
             " RUNNING, FINISHED, FAILED"
         ),
         "job_id": "of the driver it works for, empty where that is not known any more",
@@ -64,7 +65,10 @@ _TASKS = StateClass(
         "worker_id": "in hex, empty while it has none",
         "worker_pid": "0 while it has none",
         "actor_id": "of an ACTOR_TASK",
-        "count": "1; more where quick calls that ran one after the other are one row",
+        "count": (
+            "1; more where one row stands for many: quick calls that ran one after the other, the"
+            " items of a waiting map, or what waits or runs in one process beyond the first 1000"
+        ),
         "since_ms": "since when it runs or waits there, in ms since 1970; null where not known",
     },
     {

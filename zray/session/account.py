@@ -7,9 +7,10 @@ Never   changes anything. Needs the session's lock.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Hashable, Iterable
 from itertools import islice
-from typing import Any
+from operator import attrgetter
+from typing import Any, TypeVar
 
 from zray.protocol import outcome
 from zray.protocol.ids import object_id, task_number_of
@@ -20,6 +21,9 @@ from .dependency_resolver import Waiting
 from .references import Key
 from .routes import ActorCall, ActorRoute
 from .session import Session
+
+T = TypeVar("T")
+Row = dict[str, Any]
 
 AWAITED_MAX = 16
 """Of what one call waits for, so many are named."""
@@ -115,13 +119,75 @@ def _label(route: ActorRoute | None, method: str | bytes) -> str:
     return name if route is None or not route.class_name else f"{route.class_name}.{name}"
 
 
-def held(session: Session, limit: int) -> list[dict[str, Any]]:
-    """Return what waits for its arguments in this process: tasks, calls, actors to be made."""
-    rows: dict[int, dict[str, Any]] = {}
-    for call in session.resolver.calls():
-        number = call.origin.first
-        if number not in rows and call.ref_args:
-            if len(rows) >= limit:
-                break
-            rows[number] = {**_held(session, call), "task": object_id(session.process, number)}
-    return list(rows.values())
+def folded(
+    items: Iterable[T],
+    listed: int,
+    row_of: Callable[[T], Row],
+    kind_of: Callable[[T], Hashable],
+    count_of: Callable[[T], int] = lambda _item: 1,
+) -> list[Row]:
+    """Return rows whose "count" fields add up to all tasks, although few of them are listed.
+
+    Args:
+        items: tasks, calls or batches, oldest first.
+        listed: so many get a row each. The others get one row per kind: that of the oldest.
+        row_of: makes the row of an item.
+        kind_of: is the same for items that may share a row.
+        count_of: returns the number of tasks in an item.
+    """
+    rest = iter(items)
+    rows = [{**row_of(item), "count": count_of(item)} for item in islice(rest, listed)]
+    kinds: dict[Hashable, Row] = {}
+    for item in rest:
+        kind = kind_of(item)
+        if kind not in kinds:
+            kinds[kind] = {**row_of(item), "count": 0}
+        kinds[kind]["count"] += count_of(item)
+    return [*rows, *kinds.values()]
+
+
+def held(session: Session, listed: int) -> list[Row]:
+    """Return folded() rows of what waits for arguments in this process: tasks, calls, actors."""
+    # The waiting items of one map share their origin.
+    calls = {call.origin: call for call in session.resolver.calls() if call.ref_args}
+    rows = folded(
+        calls,
+        listed,
+        lambda origin: {
+            **_held(session, calls[origin]),
+            "task": object_id(session.process, origin.first),
+        },
+        attrgetter("name", "actor"),
+        attrgetter("tasks"),
+    )
+    behind = (
+        (route, call)
+        for route in session.actors.routes.values()
+        for line in route.unready.values()
+        for call in line
+        if call.arguments is not None and call.number in route.pending
+    )
+    return rows + _folded_calls(session, behind, listed)
+
+
+def unsent(session: Session, listed: int) -> list[Row]:
+    """Return folded() rows of the calls whose actor has no worker, or is too far behind."""
+    actors = session.actors
+    calls = (
+        (route, route.pending[number])
+        for route in actors.routes.values()
+        if route.process is None or route.process in actors.behind
+        for _actor, number, *_rest in route.outgoing
+    )
+    return _folded_calls(session, calls, listed)
+
+
+def _folded_calls(
+    session: Session, calls: Iterable[tuple[ActorRoute, ActorCall]], listed: int
+) -> list[Row]:
+    def row_of(item: tuple[ActorRoute, ActorCall]) -> Row:
+        route, call = item
+        task = object_id(session.process, call.number)
+        return {"task": task, "name": _label(route, call.method), "actor": route.actor}
+
+    return folded(calls, listed, row_of, lambda item: (item[0], item[1].method))

@@ -15,7 +15,7 @@ from zray import errors, refusals
 from zray.protocol.event_fields import newest
 from zray.protocol.limits import QUERY_ANSWER_S, QUERY_ROWS_MAX
 from zray.protocol.state_classes import CLASSES, OPERATORS
-from zray.refs import ObjectRef
+from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.state import ask
 from zray.util.state_rows import NewEvents as NewEvents
 from zray.util.state_rows import StateMissingError as StateMissingError
@@ -334,14 +334,16 @@ def why(what: ObjectRef[Any] | str | Any, address: str | None = None) -> Why:
     """Return what a ref, task, call or actor waits for: print it.
 
     Args:
-        what: a ref, an actor's handle, or an id: whole, the beginning of one where nothing else
-            begins so, PROCESS:NUMBER in hex, or a living actor's name.
+        what: a ref, a generator, an actor's handle, or an id: whole, the beginning of one where
+            nothing else begins so, PROCESS:NUMBER in hex, or a living actor's name.
         address: as for rows().
 
     Raises:
         UserError: nothing has this id, or more than one thing has.
     """
-    if isinstance(what, ObjectRef):
+    if isinstance(what, ObjectRefGenerator):
+        identity = what.completed().hex()
+    elif isinstance(what, ObjectRef):
         identity = what.hex()
     elif isinstance(what, str):
         identity = what

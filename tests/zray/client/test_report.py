@@ -8,6 +8,8 @@ import sys
 import threading
 from types import SimpleNamespace
 
+import pytest
+
 from zray.client.report import bounded, install, is_user_code, stack_of
 from zray.protocol import frames, messages
 from zray.protocol.limits import PROCESS_STATE_BYTES_MAX
@@ -44,6 +46,18 @@ def test_what_is_said_fits_into_one_message_the_stacks_going_first():
     assert state["held"] == held
     small = {"pid": 1, "threads": threads[:1], "held": held}
     assert bounded(small) == small
+
+
+@pytest.mark.parametrize("column", ["task", "actor", "name"])
+def test_rows_that_do_not_fit_into_one_message_are_merged_and_stay_counted(column):
+    def row(index):
+        other = f"f{index}" if column == "name" else index.to_bytes(16)
+        return {"task": bytes(16), "name": "f", "actor": bytes(16), "count": 2, column: other}
+
+    state = bounded({"pid": 1, "queued": [row(index) for index in range(10_000)]})
+    assert len(frames.pack(messages.STATE, 0, state)) <= PROCESS_STATE_BYTES_MAX
+    assert sum(row["count"] for row in state["queued"]) == 20_000
+    assert column == "name" or {row["name"] for row in state["queued"]} == {"f"}
 
 
 def test_a_stack_has_the_lines_of_user_code_innermost_last():

@@ -49,20 +49,20 @@ def test_a_task_without_its_arguments_names_them():
     waits_for = [object_id(PROCESS, awaited)]
     said = {"name": "work", "actor": b"", "since_s": 2.5, "waits_for": waits_for}
     assert about(session, number) == {"state": "HELD", **said}
-    assert account.held(session, 10) == [{"task": object_id(PROCESS, number), **said}]
+    assert account.held(session, 10) == [{"task": object_id(PROCESS, number), "count": 1, **said}]
     session.tasks.results_arrived(awaited, 0, 1, [b"\x80value"], False)
     session.after_arrival()
     assert account.held(session, 10) == []
     assert about(session, number)["state"] == "SUBMITTED"
 
 
-def test_of_many_that_wait_a_bounded_number_is_named():
+def test_of_many_that_wait_a_bounded_number_is_named_and_all_are_counted():
     session, task_class = new_session()
     awaited = session.tasks.submit(task_class, b"", None)
     session.flush()
     for _ in range(5):
         session.resolver.submit_task(task_class, record(), {awaited: [0]}, None)
-    assert len(account.held(session, 3)) == 3
+    assert [row["count"] for row in account.held(session, 3)] == [1, 1, 1, 2]
 
 
 def call(session, route, arguments=b""):
