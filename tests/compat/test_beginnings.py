@@ -131,8 +131,7 @@ def test_a_worker_with_max_calls_stays_until_its_actor_calls_have_run(tmp_path):
 
     @ray.remote(num_cpus=0)
     class Sink:
-        def __init__(self):
-            wait_until(may_start.exists, 30)
+        def __init__(self, _started):
             self.size = 0
 
         def take(self, data=b""):
@@ -144,7 +143,9 @@ def test_a_worker_with_max_calls_stays_until_its_actor_calls_have_run(tmp_path):
         sink.take.remote(bytes(1 << 20))
         return os.getpid()
 
-    sink = Sink.remote()
+    # The calls stay in their workers as long as the actor waits for its argument.
+    gate = ray.remote(num_cpus=0)(lambda: wait_until(may_start.exists, 30))
+    sink = Sink.remote(gate.remote())
     pid = ray.get(send.remote(sink), timeout=20)
     assert ray.get(send.remote(sink), timeout=20) != pid
     may_start.touch()
