@@ -280,3 +280,15 @@ class TakeoverMachine(NodesMachine):
 
 TestTakeovers = TakeoverMachine.TestCase
 TestTakeovers.settings = settings(max_examples=1000, stateful_step_count=30, deadline=None)
+
+
+def test_lost_nodes_are_forgotten_unless_an_entry_names_them(trio: Trio) -> None:
+    made = trio.world.put(trio.a, [], large=True)
+    trio.world.give(trio.a, trio.b, made)
+    trio.world.settle()
+    _die(trio, heir=None)
+    home, node, _third = trio.nodes
+    node.cluster.membership.table_forgot(home.process)
+    node.objects.gone.update(b"%04d" % number + bytes(4) for number in range(1000))
+    node.cluster.objects_elsewhere._forget_gone()
+    assert node.objects.gone == {home.process}

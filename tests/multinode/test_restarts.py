@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 from functools import partial
@@ -12,9 +13,14 @@ import pytest
 
 import zray
 from tests.cluster.nodes import Place
+from tests.multinode.members import Member
 from tests.multinode.test_voters import start
 from tests.waiting import wait_until
 from zray.launch.observer import Observer
+from zray.net.curve import ClusterKeys
+from zray.protocol.ids import node_id
+from zray.protocol.link_messages import LINK_HELLO
+from zray.protocol.roles import Role
 from zray.testing import Cluster
 from zray.util.state import list_actors
 
@@ -73,7 +79,7 @@ def test_a_name_is_found_on_every_node_round_after_round(place: Place) -> None:
                 )
 
 
-def test_ended_actors_leave_no_journals(cluster: Cluster) -> None:
+def test_ended_actors_and_remote_drivers_leave_nothing(cluster: Cluster) -> None:
     head, far = cluster.add_node(), cluster.add_node(resources={"far": 2})
     placed = Guest.options(resources={"far": 1}, survives="node")
     with zray.init(head.directory):
@@ -86,4 +92,16 @@ def test_ended_actors_leave_no_journals(cluster: Cluster) -> None:
     with zray.init(f"zray://{head.address}", keys=cluster.keys):
         guest = placed.remote()
         zray.get(guest.node.remote(), timeout=30)
+        driver_node = node_id(guest._actor_id[:4])
     wait_until(lambda: not journals(head.directory, far.directory), 20)
+
+    def is_in_greeting() -> bool:
+        keys = ClusterKeys.load(cluster.keys)
+        with contextlib.closing(
+            Member(f"tcp://{head.address}", keys, Role.CLIENT, "client")
+        ) as new:
+            new.await_welcome()
+            header, _payloads = new.heard(LINK_HELLO)[0]
+        return driver_node in dict(header[-1]["losses"])
+
+    wait_until(lambda: not is_in_greeting(), 20, what="the head to forget the driver's node")
