@@ -184,7 +184,8 @@ _JOBS = StateClass(
     },
     {"namespace": "of its named actors", "message": "why it failed, where that is known"},
     ("status",),
-    "Drivers of all nodes, and of dead nodes what the GCS knows of them.",
+    "Drivers of all nodes, and of dead nodes what the GCS knows of them. Each node and the GCS keep"
+    " the latest 1 000 that have ended.",
 )
 
 _WORKERS = StateClass(
