@@ -33,7 +33,7 @@ def test_nothing_tells_a_user_to_install_zray_by_name():
     paths = [path for folder in (*PACKAGES, "docs") for path in walk(ROOT / folder)]
     problems = [
         f"{path.relative_to(ROOT)}:{number}: {line.strip()[:80]}"
-        for path in (*paths, ROOT / "README.md", ROOT / "CONTRIBUTING.md")
+        for path in (*paths, *ROOT.glob("*.md"))
         if path.suffix in SUFFIXES
         for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
         if BY_NAME.search(line)
