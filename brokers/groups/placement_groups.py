@@ -194,7 +194,8 @@ class PlacementGroups:
         """Answer when this node has heard that another one has created, or removed, a group."""
         group, is_removed = _group_id(fields[0]), fields[1]
         is_there = self.table.state(group) != coordinator.REMOVED
-        if is_there != is_removed or self._scheduler.borrowing.groups.gone_of(group):
+        was_there = is_there or bool(self._scheduler.borrowing.groups.gone_of(group))
+        if (is_removed and not is_there) or (was_there and not is_removed):
             answer(None, None)
         else:
             self._awaited.setdefault(group, []).append(
