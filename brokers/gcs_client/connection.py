@@ -230,6 +230,7 @@ class GcsConnection:
         if error is None:
             self.is_joined = True
             self._membership.joined(incarnation)
+            self._follow_lease()  # Until now it had no end, and the first actor is about to start.
             self._on_joined(incarnation)
             self.succession.joined(incarnation)
             self.tables.joined(self._loop.now)
@@ -301,10 +302,14 @@ class GcsConnection:
             self._reach_head(now)
             self.succession.look()
             self.session.tick(now)
-            is_sole_voter = self.whereabouts.voters == [self.whereabouts.own]
-            self._membership.tick(now, self.session.lease_expires_at, is_sole_voter=is_sole_voter)
+            self._follow_lease()
             self.tables.tick(now)
         self._perform()
+
+    def _follow_lease(self) -> None:
+        is_sole_voter = self.whereabouts.voters == [self.whereabouts.own]
+        expires_at = self.session.lease_expires_at
+        self._membership.tick(self._loop.now, expires_at, is_sole_voter=is_sole_voter)
 
     def flush(self) -> None:
         """Send what was asked in this wake."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from zray.brokers.gcs.wire import COMMANDS, SOFT, pack
 from zray.brokers.gcs_client.connection import GcsConnection
+from zray.brokers.links.membership import Membership
 
 LINK = "tcp://head:1"
 BEAT, COMMAND = (pack(kind, b"session", 1, []) for kind in (SOFT, COMMANDS))
@@ -40,3 +42,13 @@ def test_a_beat_goes_between_the_pieces_that_fill_its_link(waiting, frame, is_se
     )
     assert GcsConnection._call(connection, frame) is is_sent
     assert sent == [(frame,)] * is_sent
+
+
+def test_the_lease_has_an_end_from_the_moment_of_joining():
+    """A node that stalled before its next tick would otherwise never pause its actors."""
+    membership = Membership(b"node" + bytes(4))
+    connection = mock.Mock(_membership=membership)
+    connection._loop.now, connection.session.lease_expires_at = 100.0, 102.0
+    connection._follow_lease = lambda: GcsConnection._follow_lease(connection)
+    GcsConnection._joined(connection, 1, None)
+    assert 100.0 < membership.lease_until < 102.0
