@@ -310,6 +310,23 @@ class ClusterGcs:
         )
 
     def _ask_to_join(self, session: GcsSession, done: Done) -> None:
+        """Join, once the GCS has accepted the lease settings that this node was started with."""
+        node = self._cluster.node
+        settings = node.settings["cluster"]
+
+        def checked(_has_changed: Any, error: errors.GcsError | None) -> None:
+            if error is None:
+                self._join(session, done)
+            elif type(error) is errors.GcsError:  # After a lost session the node asks again.
+                node.loop.stop(f"the GCS does not take this node in: {error}")
+
+        if settings.get("leases"):
+            fields = (settings["leases"], bool(settings.get("head")))
+            session.ask(Command("LEASE_SETTINGS", fields), checked, timeout_s=float("inf"))
+        else:
+            self._join(session, done)
+
+    def _join(self, session: GcsSession, done: Done) -> None:
         """Tell the GCS who this node is, and have it taken in."""
         inbox, node, relay = self._cluster.inbox, self._cluster.node, self._cluster.gcs_relay
         addresses = {
@@ -326,14 +343,6 @@ class ClusterGcs:
                 # Its tables are of another cluster: what people want of it is theirs to say.
                 node.loop.stop(f"the GCS does not take this node in: {error}")
 
-        def checked(_has_changed: Any, error: errors.GcsError | None) -> None:
-            if type(error) is errors.GcsError:  # After any other error the node joins again.
-                node.loop.stop(f"the GCS does not take this node in: {error}")
-
-        settings = node.settings["cluster"]
-        if settings.get("leases"):
-            fields = (settings["leases"], bool(settings.get("head")))
-            session.ask(Command("LEASE_SETTINGS", fields), checked, timeout_s=float("inf"))
         session.join(
             node.process,
             answered,
