@@ -279,6 +279,8 @@ def _create_actor(
 
     if details["name"] is None:
         node.catalog.actor_created(identity, class_id, job, details)
+        if details["detached"]:
+            node.shared_tables.mark_detached(identity)
         begin()
         return
 

@@ -498,6 +498,10 @@ class Node:
                 actor.details["env"][JOB_VARIABLE] for actor in self.dispatcher.actors.values()
             )
             self.processes.forget_jobs(living)
+        # In a cluster, work of other nodes fetches deleted code again from its home or the GCS.
+        has_other_copy = self.cluster is None or self.cluster.gcs is not None
+        if has_other_copy and not (self.processes.drivers or self.dispatcher.actors):
+            self.catalog.collect_code()
 
     def job_of(self, process: Process) -> str:
         """Return the job a process belongs to, in hex: a driver is one, a worker serves one."""

@@ -11,6 +11,7 @@ Map (P = pure machine, S = shell)
     rules.py        P  what each command does: (state, fields, now) -> (result, writes)
     ends.py         P  those for the ends of nodes, jobs and actors
     pruning.py      P  which of them are forgotten
+    code_gc.py      P  deletes stored code when no job or detached actor can use it
     machine.py      P  sessions: batches of commands, each exactly once, one commit a batch
     requests.py     P  what was asked and is not done; it waits for who takes no answers
     loads.py        P  the load table: which rows each who watches it was told of

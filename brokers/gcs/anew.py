@@ -28,6 +28,7 @@ from ..disk.logged import LoggedStore, open_logged
 from ..disk.store import Entry, Row
 from ..disk.voter_file import forget_voter
 from .backup import rows_in
+from .code_gc import detached_key
 from .ends import RESTS, job_place
 from .group import KEY, Group
 from .group import TABLE as VOTERS_TABLE
@@ -35,6 +36,7 @@ from .records import ActorRecord, JobRecord, NodeRecord
 from .rules import group_of
 
 _FORGOTTEN = frozenset((VOTERS_TABLE, RESTS))
+_OF_THE_LIVING = (job_place(b""), detached_key(b""))
 _INDEX_SHIFT = 20
 """No cluster makes a million entries in each second of its life."""
 
@@ -51,7 +53,7 @@ def ended(rows: Iterable[Row], revision: int, wall: float, cause: str) -> list[R
     found: list[Row] = []
     for row in rows:
         table, key, entry = row
-        if table in _FORGOTTEN or (table == "cluster" and key.startswith(job_place(b""))):
+        if table in _FORGOTTEN or (table == "cluster" and key.startswith(_OF_THE_LIVING)):
             continue
         value = _ended_value(table, entry.value, wall, cause)
         if value != entry.value:

@@ -361,6 +361,7 @@ _ROWS: tuple[tuple[str, Effect, Mapping[str, Check], str], ...] = (
     ("FUNCTION_CHUNK", "write", _CHUNK, "a chunk after the first; whether it is new"),
     ("FUNCTION_PUT", "write", _FUNCTION, "the first chunk, sent last; whether it is new"),
     ("FUNCTION_DROP", "internal", {"hashes": _hashes}, "chunks of what was never put"),
+    ("CODE_COLLECT", "internal", {}, "deletes all code, if no job or detached actor lives"),
     ("FUNCTION_GET", "read", _CHUNK_OF, "[code_bytes, chunk] or None"),
     ("FUNCTION_EXISTS", "read", _HASH, "whether it is there"),
     ("KV_PUT", "write", {**_PLACE, "value": _bytes, "overwrite": is_flag}, "whether it is new"),

@@ -41,7 +41,7 @@ SLICE_BYTES = 256 << 10
 
 _STEP = 50
 
-IN_SLICES = frozenset(("NAMES_FREE", "SESSION_END", "FUNCTION_DROP"))
+IN_SLICES = frozenset(("NAMES_FREE", "SESSION_END", "FUNCTION_DROP", "CODE_COLLECT"))
 """Commands whose result is what to go on with, or None. Who begins to lead asks for them anew."""
 
 RecordT = TypeVar("RecordT", bound=Record)

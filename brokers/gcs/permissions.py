@@ -17,6 +17,7 @@ from zray.errors import RemoteProtocolError
 from zray.protocol.packing import packb
 from zray.protocol.roles import Role, may_claim
 
+from .code_gc import detached_key
 from .commands import COMMANDS, KEYS_TABLE
 from .ends import NODE_PREFIX_BYTES, job_place
 from .wire import COMMANDS as NUMBERED
@@ -179,8 +180,8 @@ def _job_end(_role: Role, node: bytes, job: bytes, *_fields: Any) -> bool:
 
 
 def _transact(_role: Role, node: bytes, *branches: list[list[Any]]) -> bool:
-    """It says where its own jobs import from, and nothing else."""
-    own = job_place(node[:NODE_PREFIX_BYTES])
+    """A client may write only the rows of its own jobs and detached actors."""
+    own = job_place(node[:NODE_PREFIX_BYTES]), detached_key(node[:NODE_PREFIX_BYTES])
     writes = [row for branch in branches[1:] for row in branch]
     return all(
         row[0] == "get" or (row[1] == "cluster" and row[2].startswith(own)) for row in writes

@@ -20,6 +20,7 @@ from zray.errors import GcsUnavailableError, RemoteProtocolError
 from zray.records import frozen
 
 from ..disk.store import Change, Store
+from . import code_gc
 from .commands import Command, check_command
 from .ends import NODE_PREFIX_BYTES, RESTS, homes_of, record_of
 from .loads import Loads
@@ -128,6 +129,7 @@ class Replica:
         """What it has found. One at a time: two fill a batch, and what others ask would wait."""
         self._next_sweep = now + _SWEEP_S
         self._changes_since_prune = _PRUNE_CHANGES  # The last leader may have left some.
+        self._new_code_rows = 0
         self.commits = self.commands = self.repeated = self.deaths = 0
         self.malformed = self.dropped = self.unsent = self.failed_commits = 0
 
@@ -389,6 +391,8 @@ class Replica:
                 self._heard_sessions[request.session] = now
         self._changes_since_prune += sum(change.table in KEPT for change in changes)
         changed = {change.table for change in changes}
+        if not changed.isdisjoint(("functions", "cluster", "names")):
+            self._follow_code(changes)
         if "unfinished" in changed:
             self._follow_unfinished(changes, now)
         if RESTS in changed:
@@ -397,6 +401,18 @@ class Replica:
                     (self._rests.discard if change.value is None else self._rests.add)(change.key)
         if "nodes" in changed:
             self._follow_nodes(changes, now)
+
+    def _follow_code(self, changes: Sequence[Change]) -> None:
+        """Start a collection of the code table if one is due and the last job has ended."""
+        for change in changes:
+            if change.table == "functions":
+                self._new_code_rows += -1 if change.value is None else 1
+        self._new_code_rows = max(0, self._new_code_rows)
+        command = Command("CODE_COLLECT", ())
+        is_due = self._new_code_rows >= code_gc.COLLECT_AFTER and command not in self._internal
+        # The command itself checks for quiescence, in the order of the log.
+        if is_due and any(each.value is None and each.table != "functions" for each in changes):
+            self._internal.append(command)
 
     def _follow_unfinished(self, changes: Sequence[Change], now: float) -> None:
         for change in changes:

@@ -18,6 +18,7 @@ from zray.errors import GcsError
 from zray.protocol.packing import packb, unpackb
 
 from ..disk.store import Delete, Entry, Put, Snapshot, State, Write
+from . import code_gc
 from .ends import (
     INCARNATIONS,
     Applied,
@@ -536,6 +537,7 @@ RULES: dict[str, Rule] = {
     "FUNCTION_CHUNK": _function_chunk,
     "FUNCTION_PUT": _function_put,
     "FUNCTION_DROP": _function_drop,
+    "CODE_COLLECT": code_gc.collect,
     "FUNCTION_GET": _function_get,
     "FUNCTION_EXISTS": _function_exists,
     "KV_PUT": _kv_put,

@@ -95,8 +95,12 @@ class CodeElsewhere:
     # -- what processes of ours need and make ----------------------------------------------------
 
     def fetch(self, function: bytes, job: str) -> None:
-        """A worker of ours is to run this: ask the job's home."""
-        if (function, job) not in self._wanted and self.is_elsewhere(job):
+        """Ask the job's home for code, or the GCS if this node is that home.
+
+        A job also needs the code of other jobs, for the values that named actors return.
+        """
+        can_ask = self.is_elsewhere(job) or bool(job and self._has_gcs())
+        if can_ask and (function, job) not in self._wanted:
             self._wanted[function, job] = self._loop.now
             if not self._ask_home(function, job):
                 self._ask_gcs(function, job)
@@ -110,6 +114,10 @@ class CodeElsewhere:
     def is_here(self, function: bytes, code: bytes) -> None:
         """Answer the nodes that have asked for it."""
         jobs = self._processes.jobs
+        for key in [key for key in self._wanted if key[0] == function]:
+            if not self.is_elsewhere(key[1]):  # Another node's job still needs its details.
+                del self._wanted[key]
+                self._tries.pop(key, None)
         for peer, job in sorted(self._asked.pop(function, ())):
             self._members.send(peer, link_messages.CODE, function, code, jobs.get(job))
 
@@ -180,8 +188,10 @@ class CodeElsewhere:
         home = node_of(bytes.fromhex(job))
         lives = home in self._members or self._membership.is_on_its_way(home)
         self._tries[function, job] += 1
-        over = not lives or self._has_ended(job)
-        if not over and self._tries[function, job] < _TRIES_MAX:
+        is_own = home == self._node  # One of our processes may be about to upload it.
+        over = self._has_ended(job) or not (lives or is_own)
+        has_tries = self._tries[function, job] < _TRIES_MAX
+        if (has_tries or not over) if is_own else (has_tries and not over):
             self._wanted[function, job] = self._loop.now
             self._ask_home(function, job)
             return

@@ -82,6 +82,10 @@ class SharedTables(Protocol):
         """Serve one KV request; `done` gets its answer."""
         ...
 
+    def mark_detached(self, actor: ActorId) -> None:
+        """Record a detached actor without a name, so that stored code is kept while it lives."""
+        ...
+
     def put_function(self, function: bytes, code: bytes) -> None:
         """Keep code that this node's processes have sent."""
         ...
@@ -202,6 +206,9 @@ class OwnTables:
     def kv(self, op: str, arguments: list[Any], done: Done) -> None:
         """Serve one KV request; `done` gets its answer."""
         done(self._catalog.kv(op, arguments), None)
+
+    def mark_detached(self, actor: ActorId) -> None:
+        """Do nothing: this node sees all its actors."""
 
     def put_function(self, function: bytes, code: bytes) -> None:
         """Nobody else is to know; the catalog has it already."""

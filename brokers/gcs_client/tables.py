@@ -19,6 +19,7 @@ from zray.protocol.roles import Role
 from zray.protocol.specs import ActorSpec
 from zray.records import define
 
+from ..gcs.code_gc import detached_key
 from ..gcs.commands import PAGE_LEN_MAX, Command
 from ..gcs.ends import NODE_PREFIX_BYTES, job_place
 from ..gcs.permissions import may_ask
@@ -104,6 +105,7 @@ class GcsTables:
         self._registering: dict[ActorId, list[Callable[[], None]]] = {}
         self._registered: dict[ActorId, dict[str, Any]] = {}
         """Living named actors of this node, as the GCS was told of them."""
+        self._marked: set[ActorId] = set()
         self._kept_names: dict[ActorId, tuple[str, str]] = {}
         """Of dead actors, whose last host may not know it yet."""
         self._refused: list[tuple[float, Callable[[], None]]] = []
@@ -213,6 +215,13 @@ class GcsTables:
                 actor.actor, actor.class_id, job, actor.details
             )
             self._tell("ACTOR_UPDATE", actor.actor, {"node_id": self._node})
+        elif actor.details["detached"]:
+            self.mark_detached(actor.actor)
+
+    def mark_detached(self, actor: ActorId) -> None:
+        """Record a detached actor without a name, so that stored code is kept while it lives."""
+        self._marked.add(actor)
+        self._tell("TRANSACT", [], [["put", "cluster", detached_key(actor), b""]], [])
 
     def end_unknown(self, home: NodeId) -> None:
         """Free the names that actors of a dead home have, of whose end this node was not told."""
@@ -251,6 +260,9 @@ class GcsTables:
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:
         """Free the name of an actor of this node, or keep it until free_name()."""
+        if actor in self._marked:
+            self._marked.remove(actor)
+            self._tell("TRANSACT", [], [["delete", "cluster", detached_key(actor)]], [])
         record = self._registered.pop(actor, None)
         if record is None:
             self._name_is_free(actor)

@@ -9,6 +9,7 @@ Spec    docs/explanation/architecture.md, "The GCS and lineage".
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -32,6 +33,7 @@ from ..disk.recovery import recovered
 from ..disk.store import Delete, Put
 from ..disk.syncing import Syncing
 from ..disk.write_behind import WriteBehind
+from ..gcs import code_gc
 from ..gcs.alone import function_of, read, read_all, run
 from ..gcs.commands import Command, check_command
 from ..gcs.records import ActorRecord, JobRecord
@@ -62,6 +64,7 @@ _LONG_ARGUMENTS_BYTES = 512
 _FAILURES_SHOWN = 20
 _DEAD_ACTORS_MAX = 10_000
 _ENDED_JOBS_MAX = 1_000
+_CODE_SLICES = 8
 _ACTORS_TOGETHER = 100
 _UNWRITTEN_MAX = 20_000
 _BURIED_TOGETHER = 2_000
@@ -120,6 +123,7 @@ class Catalog:
         """How often lineage or events could not be written."""
         self.sums, self.failures = Functions(), Failures()
         self.metrics = Metrics()
+        self._new_code_rows = 0
         self.events_unsent = 0
         """Tasks and calls that workers have run and kept no event of."""
         if in_cluster:
@@ -336,10 +340,22 @@ class Catalog:
     def keep_function(self, function: bytes, code: bytes) -> None:
         """Keep code; whoever asks for what can't be kept is told why."""
         try:
-            run(self.store, function_commands(function, code))
+            self._new_code_rows += sum(run(self.store, function_commands(function, code)))
             self._unkept.pop(function, None)
         except GcsUnavailableError as error:
             self._unkept[function] = error
+
+    def collect_code(self) -> None:
+        """Delete some stored code, if enough has gathered. Nothing on this node may need any."""
+        if self._new_code_rows < code_gc.COLLECT_AFTER:
+            return
+        with contextlib.suppress(GcsUnavailableError):  # The next call tries again.
+            for _ in range(_CODE_SLICES):
+                writes = code_gc.next_slice(self.store)
+                if not writes:
+                    self._new_code_rows = 0
+                    return
+                write(self.store, writes)
 
     def function(self, function: bytes) -> bytes | None:
         """Return the code of a function, None where it has not come yet.

@@ -326,6 +326,9 @@ class SimCatalog:
         for key in [key for key, value in self.names.items() if value == actor]:
             del self.names[key]
 
+    def collect_code(self) -> None:
+        """The simulation has too little code for a collection."""
+
     def keep_function(self, function: bytes, code: bytes) -> None:
         self.functions[function] = code
 

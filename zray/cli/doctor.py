@@ -37,6 +37,7 @@ _PACKAGES = {
     "msgpack": (1, 1),
     "cloudpickle": (3, 1),
     "numpy": (1, 26),
+    "pathspec": (1, 0),
     "psutil": (6, 0),
     "typer": (0, 16),
     "rich": (13, 9),

@@ -3,14 +3,15 @@
 PROTOCOL_VERSION in limits.py decides whether two releases can talk to each other.
 """
 
-from .limits import PROTOCOL_VERSION
+from . import limits
 
 VERSION = "0.2.0"
-_RELEASES = {1: "0.1.0", 2: "0.1.0", PROTOCOL_VERSION: VERSION}
+_EARLIER = {1: "zray 0.1.0", 2: "zray 0.1.0"}
 """By protocol version."""
 
 
-def release_name(protocol: int = PROTOCOL_VERSION) -> str:
-    """Return, for example, "zray 0.2.0 (protocol 3)"."""
-    release = f"zray {_RELEASES[protocol]}" if protocol in _RELEASES else "another release of zray"
-    return f"{release} (protocol {protocol})"
+def release_name(protocol: int | None = None) -> str:
+    """Return the release that speaks a protocol, by default ours: "zray 0.2.0 (protocol 3)"."""
+    if protocol is None:
+        return f"zray {VERSION} (protocol {limits.PROTOCOL_VERSION})"
+    return f"{_EARLIER.get(protocol, 'another release of zray')} (protocol {protocol})"

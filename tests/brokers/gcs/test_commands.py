@@ -44,6 +44,7 @@ GOOD = {
     "NODE_LIST": [10, b""],
     "FUNCTION_CHUNK": [bytes(16), 1, b"x"],
     "FUNCTION_PUT": [code_hash(b"x"), 1, b"x"],
+    "CODE_COLLECT": [],
     "FUNCTION_DROP": [[bytes(16)]],
     "FUNCTION_GET": [bytes(16), 0],
     "FUNCTION_EXISTS": [bytes(16)],
