@@ -284,8 +284,8 @@ class Dispatcher:
 
     def _shared(self, class_id: bytes, details: ActorSpec) -> ActorSpec:
         """Return the details of the last actor of a class where they are equal: one for many."""
-        latest = self._latest_details.setdefault(class_id, details)
-        if latest == details:
+        latest = self._latest_details.get(class_id)
+        if latest is not None and latest == details:
             return latest
         if len(self._latest_details) > _CLASSES_MAX:
             self._latest_details.clear()

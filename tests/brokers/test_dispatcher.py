@@ -477,3 +477,10 @@ def test_who_survives_its_node_goes_elsewhere_when_that_dies_before_it_begins(
         assert (claim.where.node, claim.where.soft) == (node_of(W1), survives == "node")
         actors.dispatcher.kill(A, "killed", no_restart=True)
         actors.commands()
+
+
+def test_the_specs_of_ever_new_classes_do_not_gather() -> None:
+    dispatcher = Dispatcher(shared_hosts=1)
+    for number in range(3000):
+        dispatcher._shared(b"class %d" % number, {"class": "C"})
+    assert len(dispatcher._latest_details) < 1500
