@@ -1,8 +1,7 @@
-"""What programs and scripts use of the last release is still there.
+"""Every public name, parameter and flag of the earlier releases still exists.
 
-What    Every public name, parameter and flag, one a line, against those in released_names.txt.
-        After a release: python -m tests.house.test_released_names > tests/house/released_names.txt
-Never   compares what they do: the other tests have that.
+released_names.txt has one on each line. After a release, add that release's names to it:
+`python -m tests.house.test_released_names` prints them. Other tests check what the names do.
 """
 
 from __future__ import annotations
@@ -20,6 +19,14 @@ MODULES = (
     *("zray", "zray.actor", "zray.exceptions", "zray.testing", "zray.util"),
     *("zray.util.actor_pool", "zray.util.kv", "zray.util.multiprocessing", "zray.util.queue"),
     *("zray.util.placement_group", "zray.util.scheduling_strategies", "zray.util.state"),
+    *("zray.cloudpickle", "zray.cluster_utils", "zray.dag", "zray.errors", "zray.internal"),
+    *("zray.job_config", "zray.logging_config", "zray.pytest_plugin", "zray.remote_function"),
+    *("zray.runtime_context", "zray.runtime_env", "zray.state", "zray.types"),
+    *("zray.experimental", "zray.experimental.locations", "zray.experimental.state"),
+    *("zray.experimental.tqdm_ray", "zray.util.annotations", "zray.util.check_serialize"),
+    *("zray.util.collective", "zray.util.collective.types", "zray.util.debug"),
+    *("zray.util.executor", "zray.util.gymnasium", "zray.util.joblib", "zray.util.metrics"),
+    "zray.util.serialization",
 )
 
 
