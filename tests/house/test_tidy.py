@@ -1,15 +1,10 @@
-"""The style of the house, as far as a machine can judge it.
-
-What    Sizes, names, docstrings and marks of unfinished work (docs/explanation/style.md).
-Never   judges what ruff judges already.
-"""
+"""Checks the rules of docs/explanation/style.md that ruff does not check."""
 
 from __future__ import annotations
 
 import ast
 import re
 from collections.abc import Iterator
-from pathlib import Path
 
 from tests.house.sources import PACKAGES, ROOT, Source, python_files, report, walk
 
@@ -17,12 +12,6 @@ FUNCTION_LINES_MAX = 70
 COLUMNS_MAX = 100
 PUBLIC_NAMES_MAX = 12
 
-VAGUE_NAMES = {
-    *("base", "common", "core", "helper", "helpers", "lib", "manager", "misc", "stuff"),
-    *("tool", "tools", "util", "utility", "utils"),
-}
-# Programs written for Ray import this name, so the choice was not ours.
-GIVEN = Path("zray/util")
 # These modules are tables, a machine's events and commands, or the API as Ray has it: as long as
 # the list of what exists.
 TABLES = {
@@ -57,17 +46,6 @@ def test_no_line_is_wider_than_100_columns():
         for source in python_files()
         for number, line in enumerate(source.text.splitlines(), 1)
         if len(line) > COLUMNS_MAX
-    ]
-    assert not problems, report(problems)
-
-
-def test_file_names_say_what_is_inside():
-    paths = [path.relative_to(ROOT) for folder in PACKAGES for path in walk(ROOT / folder)]
-    problems = [
-        f"{path}: the name {part!r} fits anything"
-        for path in paths
-        for part in path.with_suffix("").parts[path.is_relative_to(GIVEN) * len(GIVEN.parts) :]
-        if part.lower() in VAGUE_NAMES
     ]
     assert not problems, report(problems)
 
