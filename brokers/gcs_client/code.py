@@ -186,12 +186,16 @@ class CodeElsewhere:
     def _missing(self, function: bytes, job: str, error: Exception | None) -> None:
         """Neither the job's home nor the GCS has it: ask again, or tell who waits for it."""
         home = node_of(bytes.fromhex(job))
-        lives = home in self._members or self._membership.is_on_its_way(home)
         self._tries[function, job] += 1
-        is_own = home == self._node  # One of our processes may be about to upload it.
-        over = self._has_ended(job) or not (lives or is_own)
         has_tries = self._tries[function, job] < _TRIES_MAX
-        if (has_tries or not over) if is_own else (has_tries and not over):
+        over = self._has_ended(job)
+        if home == self._node:
+            # A local process may be about to upload the code, so a running job never gives up.
+            retries = has_tries or not over
+        else:
+            over = over or not (home in self._members or self._membership.is_on_its_way(home))
+            retries = has_tries and not over
+        if retries:
             self._wanted[function, job] = self._loop.now
             self._ask_home(function, job)
             return
