@@ -6,7 +6,7 @@ What    Requests gather until begin(), which works out one batch of them; finish
         live on, and know nothing of it, until its lease is over: the names of its actors are free
         only then. The lease of the local node never expires, and no lease expires while that node
         is stalled, because it relays all heartbeats. Leases and loads are in memory only: after a
-        start every living node has its full time again, and reports its load anew.
+        restart every living node gets a full lease, and reports its load again.
 Never   opens a socket, reads a clock, answers before the commit, keeps a message for a slow peer.
 Spec    docs/explanation/architecture.md, "The GCS and lineage".
 """

@@ -166,7 +166,7 @@ class Groups:
         """The groups that a tick looks at: neither complete, nor waiting for resources."""
         self._waiting: dict[Hashable, OrderedDict[bytes, _Group]] = {}
         self._free: list[tuple[bytes, int, dict[str, int]]] | None = None
-        """What each life of a node had free when no waiting group fitted."""
+        """The free resources of each node incarnation when no waiting group last fitted."""
         self._lives: set[tuple[bytes, int]] = set()
         for record in records:
             group = self._groups[record.group] = self._active[record.group] = _Group(record)

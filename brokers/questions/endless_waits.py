@@ -34,7 +34,7 @@ class _Wait:
 
     @property
     def key(self) -> Hashable:
-        """What is warned of once. Groups, which have no identity, get one warning per job."""
+        """The key that deduplicates warnings. All placement groups of a job share one."""
         return (self.job, self.name, self.needs) if self.identity else self.job
 
 

@@ -240,7 +240,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
     Args:
         env_fns: one callable for each environment. They run in the actors alone.
         num_actors: they share the environments evenly; None: one for each CPU of the cluster.
-        autoreset_mode: when an environment that has ended begins anew; needs gymnasium 1.1.
+        autoreset_mode: when to reset an environment after an episode; needs gymnasium 1.1.
         observation_mode: "same", "different", or a batched and a single space, as in gymnasium.
         max_concurrency: environments that run at once, at most; it limits num_actors.
         shared_memory: either value works; large observations always use the object store.
