@@ -1,6 +1,7 @@
 """Common mistakes with refs and handles get an error that says what to do."""
 
 import asyncio
+import concurrent.futures
 import operator
 import threading
 from unittest import mock
@@ -31,8 +32,8 @@ def actor_class(**options):
             else:
                 return how(ref)
 
-        def collect(self):
-            return zray.get(self.ref)
+        def collect(self, how):
+            return how(self.ref)
 
         def got_by_thread(self):
             return getattr(self, "got", None)
@@ -55,6 +56,25 @@ def test_a_wait_for_an_own_call_that_can_end_is_allowed():
     gate = actor_class().remote()
     zray.get(gate.ask_self.remote("thread"))
     wait_until(lambda: zray.get(gate.got_by_thread.remote()) == 1)
+
+
+def test_only_a_methods_wait_for_a_call_that_it_has_made_is_a_deadlock():
+    def try_get(ref):
+        try:
+            return str(zray.get(ref, timeout=0.05))
+        except TimeoutError as error:
+            return str(error)
+
+    def in_a_thread(ref):
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            return pool.submit(try_get, ref).result()
+
+    gate = actor_class().remote()
+    # Both calls are queued before the actor starts, and so ahead of its own call.
+    gate.ask_self.remote("later")
+    assert "deadlock" not in zray.get(gate.collect.remote(try_get))
+    assert "deadlock" not in zray.get(gate.ask_self.remote(in_a_thread))
+    assert "deadlock" in zray.get(gate.ask_self.remote(try_get))
 
 
 def test_attributes_of_an_actor_cannot_be_set_or_read_through_its_handle():
