@@ -20,12 +20,12 @@ def main() -> int:
     parser.add_argument("--begun-fd", type=int, default=-1)
     arguments = parser.parse_args()
     if arguments.what == "worker":
-        from .beginning import begin_alone
+        from .process.bootstrap import begin_alone
 
         return begin_alone(arguments.fd, arguments.dir)
     from zray.host import log_stream
 
-    from .zygote import serve
+    from .process.zygote import serve
 
     log_stream.install()
     return serve(arguments.fd, arguments.dir, arguments.begun_fd)

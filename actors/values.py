@@ -16,7 +16,7 @@ from threading import get_ident
 from typing import Any
 
 from zray import errors
-from zray.client.runtime import Runtime
+from zray.client.core_worker import Runtime
 from zray.protocol import legacy_arguments, messages, outcome
 from zray.protocol.arguments import ArgumentRecord, StoredValues, stored_inputs, unpack_record
 from zray.protocol.ids import node_of, object_id, task_number_of
@@ -26,9 +26,9 @@ from zray.protocol.purposes import Purpose
 from zray.serialization import arrays, blob
 from zray.serialization.blob import PLAIN
 from zray.serialization.exceptions import encode_exception
-from zray.session.references import Key
+from zray.session.reference_counter import Key
 
-from .work import TaskRange
+from .work_queue import TaskRange
 
 _loads = pickle.loads
 _dumps = pickle.dumps
@@ -280,7 +280,9 @@ class Values:
                     if its_place is not None:
                         references.fetched(references.key_of(other), its_place)
                         self.ahead[other] = references.key_of(other)
-            if self.work is None:  # Those of tasks may go to other nodes yet: see prefetch.py.
+            if (
+                self.work is None
+            ):  # Those of tasks may go to other nodes yet: see actors/tasks/prefetch.py.
                 runtime.locate(list(self.ahead.values()), Purpose.PREFETCH)
         if place is None:
             raise errors.ObjectLostError(

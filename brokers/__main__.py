@@ -16,10 +16,10 @@ import sys
 
 from zray import errors
 from zray.host import log_stream, node_directory
-from zray.host.freed_memory import keep_freed_memory
-from zray.host.node_threads import guard_threads
+from zray.host.malloc_tuning import keep_freed_memory
+from zray.host.thread_excepthook import guard_threads
 
-from .next_life import begin, let_signals_in
+from .restart import begin, let_signals_in
 
 
 def main() -> int:
@@ -55,7 +55,7 @@ def main() -> int:
         )
     let_signals_in()
     from .processes.hash_seed import zygote_environment
-    from .processes.workers import NoZygote, Zygote
+    from .processes.worker_pool import NoZygote, Zygote
 
     cluster = arguments.settings.get("cluster") or {}
     runs_work = cluster.get("role", "node") == "node"

@@ -2,8 +2,8 @@
 
 What    Cluster holds the link inbox and the links, knows who is there, and carries: what processes
         of two nodes say to each other, work for borrowed workers, holds of foreign objects.
-        The rules per message are in brokers/link_calls.py.
-Never   decides where work goes (brokers/scheduling/borrowing.py) or who holds what
+        The rules per message are in brokers/handlers/peer_messages.py.
+Never   decides where work goes (brokers/scheduling/spillback.py) or who holds what
         (brokers/objects/directory.py).
 """
 
@@ -16,48 +16,48 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.net.links import LinkState
-from zray.protocol import frames, link_messages
+from zray.net.peer_dealers import LinkState
+from zray.protocol import frames, peer_messages
 from zray.protocol.ids import node_of
 from zray.protocol.limits import LINEAGE_COPIES
 from zray.protocol.roles import Role
 
-from . import ends
-from .calls import code_arrived
-from .cluster_gcs import ClusterGcs
-from .commands import kill_worker, perform_objects
-from .dispatching.elsewhere import ActorsElsewhere
-from .dispatching.hosting import Hosting
-from .dispatching.journal_gc import JournalCollector
-from .dispatching.journals import Journals
-from .dispatching.watchers import ActorWatchers
+from .actor_manager.journal_gc import JournalCollector
+from .actor_manager.journal_replication import Journals
+from .actor_manager.lease_enforcement import Hosting
+from .actor_manager.remote_actors import ActorsElsewhere
+from .actor_manager.subscriptions import ActorWatchers
 from .draining import Draining
-from .gcs_client.code import CodeElsewhere
-from .inherited_actors import InheritedActors
-from .inherited_lineage import InheritedLineage
-from .link_calls import handle, link_rules, open_rules
-from .links.early_words import EarlyWords
-from .links.members import LostNode, Member, Members
-from .links.membership import Dial, End, Forget, Inherit, Lost, Membership
-from .links.refusals import Refusals
-from .links.relays import Relays
-from .links.roster_sharing import RosterSharing
-from .links.successors import Successors
-from .next_life import end_life
-from .objects.elsewhere import ObjectsElsewhere
+from .failover.actors import InheritedActors
+from .failover.lineage import InheritedLineage
+from .gcs_client.function_table import CodeElsewhere
+from .gcs_service import ClusterGcs
+from .handlers import process_death
+from .handlers.commands import kill_worker, perform_objects
+from .handlers.peer_messages import handle, link_rules, open_rules
+from .handlers.process_rpc import code_arrived
+from .lineage.replicas import LineageCopies
+from .objects.remote_objects import ObjectsElsewhere
+from .peers.acl_sync import RosterSharing
+from .peers.deferred_messages import EarlyWords
+from .peers.members import LostNode, Member, Members
+from .peers.membership import Dial, End, Forget, Inherit, Lost, Membership
+from .peers.rejections import Refusals
+from .peers.relay import Relays
+from .peers.successors import Successors
 from .processes.loop import Loop
-from .records.copies import LineageCopies
-from .scheduling.loans import Loans
+from .restart import end_life
+from .scheduling.spillback_handlers import Loans
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys
-    from zray.net.link_inbox import Sender
+    from zray.net.peer_router import Sender
     from zray.store.lease_table import LeaseTable
 
     from .gcs_client.connection import GcsConnection
-    from .gcs_client.relay import GcsRelay
-    from .outside import Ways
-    from .parts import NodeParts
+    from .gcs_client.proxy import GcsRelay
+    from .interfaces import NodeParts
+    from .io_ports import Ways
 
 _BATCH_BYTES = 4 << 20
 _MESSAGE_BYTES = 4096
@@ -192,7 +192,7 @@ class Cluster:
             processes=node.processes,
             report=self.relays.report,
             on_host=self.hosting.lent,
-            on_death=partial(ends.tell_of_death, node),
+            on_death=partial(process_death.tell_of_death, node),
         )
         self.borrowed = self.loans.borrowed
         self.lineage: LineageCopies = LineageCopies(
@@ -458,7 +458,7 @@ class Cluster:
             "labels": node.settings.get("labels", {}),
             "members": [[each.node, each.address] for each in self.members.nodes],
         }
-        self.links.send(peer, frames.pack(link_messages.LINK_HELLO, details))
+        self.links.send(peer, frames.pack(peer_messages.LINK_HELLO, details))
 
     def welcome(self, sender: Sender, details: dict[str, Any]) -> None:
         """LINK_HELLO: somebody is there; we greet it back, and whom it knows."""
@@ -514,7 +514,7 @@ class Cluster:
             self.journals.node_joined(identity)
             self.inherited_actors.node_joined(identity)
             for job in self._ended_jobs:  # A third node may have lent its workers for it before.
-                self.members.send(identity, link_messages.JOB_ENDED, job)
+                self.members.send(identity, peer_messages.JOB_ENDED, job)
         print(f"{role} {identity.hex()} at {address} is there", flush=True)
         for other, where in details["members"] if self.gcs is None else ():
             if other != self.node.process and other not in self.members:
@@ -568,7 +568,7 @@ class Cluster:
         self.watchers.node_lost(identity, cause)
         self.actors_elsewhere.node_lost(identity)
         self.inherited_actors.look()
-        ends.jobs_left(node, identity)
+        process_death.jobs_left(node, identity)
 
     # -- sending ---------------------------------------------------------------------------------
 
@@ -584,7 +584,7 @@ class Cluster:
             return self.members.send_header(home, header, payloads)
         if peer in self.borrowed:
             return self.members.send(
-                home, link_messages.TO_WORKER, peer, payloads=(header, *payloads)
+                home, peer_messages.TO_WORKER, peer, payloads=(header, *payloads)
             )
         return self.relays.say(peer, (header, *payloads))
 
@@ -592,7 +592,7 @@ class Cluster:
         """A driver of ours is gone: workers elsewhere may have served it."""
         self._ended_jobs.append(job)
         for member in self.members.nodes:
-            self.members.send(member.node, link_messages.JOB_ENDED, job)
+            self.members.send(member.node, peer_messages.JOB_ENDED, job)
 
     def process_left(self, identity: bytes) -> None:
         """A process of ours is gone."""

@@ -12,14 +12,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from zray.protocol import link_messages
+from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId, node_of
 
-from .dispatching.dispatcher import Dispatcher
-from .links.members import Members
-from .objects.elsewhere import ObjectsElsewhere
+from .actor_manager.manager import Dispatcher
+from .objects.remote_objects import ObjectsElsewhere
+from .peers.members import Members
 from .processes.loop import Loop
-from .processes.peers import Processes
+from .processes.registry import Processes
 from .scheduling.scheduler import Scheduler
 
 TOLD_S = 0.5
@@ -146,7 +146,7 @@ class Draining:
     def _tell(self, blockers: list[str] | None) -> None:
         self._told, self._told_at = blockers, self._loop.now
         for member in list(self._members):
-            self._members.send(member, link_messages.LEAVING, blockers)
+            self._members.send(member, peer_messages.LEAVING, blockers)
 
     # -- other nodes -----------------------------------------------------------------------------
 

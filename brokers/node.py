@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.host import node_directory
-from zray.net import channel, mailbox, tokens
+from zray.net import node_sockets, tokens, unix_stream
 from zray.net.endpoints import EDGE_SUFFIX
 from zray.net.poller import READABLE
 from zray.protocol import frames, messages
@@ -33,42 +33,42 @@ from zray.protocol.limits import (
 )
 from zray.protocol.roles import Role
 
-from .calls import call_rules, told_rules
-from .capacity.bundles import Accounts
-from .commands import perform_all
-from .dispatching.dispatcher import Dispatcher
-from .dispatching.ends import ActorEnds
-from .ends import owner_left, process_gone
+from .actor_manager.manager import Dispatcher
+from .actor_manager.termination import ActorEnds
+from .failover.object_recovery import keep_lineage, why_lost
 from .gcs_client.shared_tables import OwnTables, SharedTables
-from .groups.placement_groups import PlacementGroups
-from .lost_objects import keep_lineage, why_lost
-from .mailbox import MAIL_RULES
+from .handlers.commands import perform_all
+from .handlers.fate_sharing import Owners
+from .handlers.process_death import owner_left, process_gone
+from .handlers.process_messages import MAIL_RULES
+from .handlers.process_rpc import call_rules, told_rules
+from .memory_monitor import WorkersMemory
 from .objects.directory import ObjectDirectory
-from .objects.estates import Estates
+from .objects.restart_pins import Estates
 from .objects.store import Store
-from .owners import Owners
-from .processes.checks import check_fields
-from .processes.early_calls import EarlyCalls
-from .processes.exits import Exits
+from .placement_groups.manager import PlacementGroups
+from .processes.deferred_calls import EarlyCalls
+from .processes.exit_status import Exits
+from .processes.handshake import Reception
 from .processes.jobs import JOB_VARIABLE, job_of
+from .processes.log_forwarding import PrintedLines
+from .processes.log_rotation import bound_log
 from .processes.outcomes import error_outcome
-from .processes.output import bound_log
-from .processes.peers import Process, Processes
-from .processes.post import Post
-from .processes.printed_lines import PrintedLines
-from .processes.reception import Reception
-from .processes.workers import describe_exit
-from .questions.endless_waits import EndlessWaits
-from .questions.parts import Others, Parts
-from .questions.process_questions import ProcessQuestions
-from .questions.queries import Answer, Queries
+from .processes.registry import Process, Processes
+from .processes.sender import Post
+from .processes.validation import check_fields
+from .processes.worker_pool import describe_exit
+from .resources.bundles import Accounts
 from .scheduling.scheduler import Scheduler
-from .scheduling.work import Fork
-from .workers_memory import WorkersMemory
+from .scheduling.types import Fork
+from .state_api.deadlock_monitor import EndlessWaits
+from .state_api.interfaces import Others, Parts
+from .state_api.peer_queries import Answer, Queries
+from .state_api.process_queries import ProcessQuestions
 
 if TYPE_CHECKING:
     from .cluster import Cluster
-    from .outside import Outside
+    from .io_ports import Outside
 
 _TICK_S = 0.01
 _TICKS_APART_S = 0.002
@@ -264,7 +264,7 @@ class Node:
 
     def _answer_to(self, question: str) -> Answer | None:
         # Who starts a node waits for all that is imported before it is asked anything.
-        from .questions.answers import ANSWERS
+        from .state_api.local_handlers import ANSWERS
 
         rule = ANSWERS.get(question)
         return None if rule is None else partial(rule, self.parts)
@@ -306,7 +306,7 @@ class Node:
             self.loop.now = time.monotonic()
             if self.loop.now < due_at and self._only_carries(ready):
                 continue
-            received: list[mailbox.Message] = []
+            received: list[node_sockets.Message] = []
             if more or any(descriptor == inbox_fd for descriptor, _events in ready):
                 # The descriptor is edge-triggered: it speaks again only after the inbox has
                 # been found empty (nothing is ever sent on this socket that could swallow it).
@@ -327,7 +327,7 @@ class Node:
             for_good=cluster.draining.is_under_way
         )
 
-    def _serve(self, ready: list[tuple[int, int]], received: list[mailbox.Message]) -> None:
+    def _serve(self, ready: list[tuple[int, int]], received: list[node_sockets.Message]) -> None:
         """Handle what one wake has brought, in the order that the module's docstring promises."""
         self.loop.call_back(ready)
         if self.early.waiting or self.releases:
@@ -386,9 +386,9 @@ class Node:
         due = min(due, self.placement_groups.due_s)
         return max(0.0, due)
 
-    def _drain_inbox(self) -> tuple[list[mailbox.Message], bool]:
+    def _drain_inbox(self) -> tuple[list[node_sockets.Message], bool]:
         """Return what has arrived, and whether there may be more."""
-        received: list[mailbox.Message] = []
+        received: list[node_sockets.Message] = []
         while (message := self.inbox.receive()) is not None:
             received.append(message)
             if len(received) >= _BATCH_MESSAGES:
@@ -530,7 +530,12 @@ class Node:
     # -- processes -------------------------------------------------------------------------------
 
     def _joined(
-        self, stream: channel.Channel, role: str, identity: bytes, pid: int, details: dict[str, Any]
+        self,
+        stream: unix_stream.Channel,
+        role: str,
+        identity: bytes,
+        pid: int,
+        details: dict[str, Any],
     ) -> None:
         """HELLO was in order: this connection is a process's lifeline, or its calls.
 

@@ -18,28 +18,28 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.host import detect, node_directory, node_port
-from zray.net import channel, mailbox, tokens
-from zray.net.descriptors import ACCEPT_RESERVE
+from zray.host import node_directory, node_port, resources
+from zray.net import node_sockets, tokens, unix_stream
+from zray.net.fds import ACCEPT_RESERVE
 from zray.net.poller import new_poller
-from zray.net.wake import Wake
+from zray.net.wakeup_fd import Wake
 from zray.protocol import frames, messages
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id
 from zray.protocol.limits import LINEAGE_BYTES_MAX, PROTOCOL_VERSION
-from zray.protocol.release import release_name
 from zray.protocol.roles import Role
 from zray.protocol.units import STORE
+from zray.protocol.version import release_name
 from zray.store.segment import Segment, default_capacity_bytes
 
-from .next_life import ENDING_SIGNALS, settings_of
+from .io_ports import Outside, Ways
+from .lineage.local_tables import Catalog
 from .node import Node
 from .objects.spill import SpillStore
 from .objects.spill_thread import SpillThread
-from .outside import Outside, Ways
+from .processes.log_rotation import OutputLog
 from .processes.loop import Loop
-from .processes.output import OutputLog
-from .processes.workers import NoZygote, Workers, Zygote
-from .records.catalog import Catalog
+from .processes.worker_pool import NoZygote, Workers, Zygote
+from .restart import ENDING_SIGNALS, settings_of
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys
@@ -109,13 +109,13 @@ def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
     """
     process, secret = node_id(os.urandom(NODE_PREFIX_BYTES)), os.urandom(tokens.SECRET_BYTES)
     is_embedded = bool(settings.get("embedded"))
-    mappable = min(detect.detect_memory_bytes(), detect.mappable_bytes())
+    mappable = min(resources.detect_memory_bytes(), resources.mappable_bytes())
     capacity = int(settings.get("object_store_memory") or default_capacity_bytes(mappable))
     custom = settings.get("resources") or {}
     if STORE in custom:
         text = f"{STORE} is an option of its own, and no custom resource"
         raise errors.OptionError(text, option="resources")
-    found = detect.node_resources(
+    found = resources.node_resources(
         num_cpus=settings.get("num_cpus"),
         num_gpus=settings.get("num_gpus"),
         memory=settings.get("memory"),
@@ -127,7 +127,7 @@ def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
     )
     loop = Loop(new_poller(), Wake(), time.monotonic())
     spill = settings.get("spill_directory")
-    context = mailbox.new_context()
+    context = node_sockets.new_context()
     spilled = SpillStore(spill or os.path.join(directory, "spill"), shared=bool(spill))
     return Outside(
         process=process,
@@ -149,10 +149,10 @@ def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
             in_cluster=settings.get("cluster") is not None,
         ),
         context=context,
-        inbox=mailbox.Inbox(context, mailbox.ipc_endpoint(directory, "node")),
-        peers=mailbox.Peers(context, tokens.routing_id(secret, process)),
+        inbox=node_sockets.Inbox(context, node_sockets.ipc_endpoint(directory, "node")),
+        peers=node_sockets.Peers(context, tokens.routing_id(secret, process)),
         workers=Workers(zygote, node=process, watch=loop.watch, unwatch=loop.unwatch),
-        listener=channel.Listener(
+        listener=unix_stream.Listener(
             os.path.join(directory, "node.sock"), descriptors_left=ACCEPT_RESERVE
         ),
     )
@@ -207,7 +207,7 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
     from zray.store.lease_table import LeaseTable
 
     from .cluster import Cluster
-    from .tables_keeper import TablesKeeper
+    from .local_replica import TablesKeeper
 
     keys = None if settings.get("keys") is None else ClusterKeys.load(settings["keys"])
     host = settings.get("host", "127.0.0.1")
@@ -245,13 +245,13 @@ def _open_ways(
         key_role: of the key to show.
     """
     from zray.net import addresses
-    from zray.net.deliveries import Deliveries
-    from zray.net.link_inbox import LinkInbox
-    from zray.net.links import Links
+    from zray.net.peer_dealers import Links
+    from zray.net.peer_router import LinkInbox
+    from zray.net.relay_sender import Deliveries
 
-    from .transfer.bulk import Bulk
+    from .transfer.io_thread import Bulk
 
-    host, context = settings["host"], mailbox.new_context()
+    host, context = settings["host"], node_sockets.new_context()
     inbox = LinkInbox(
         context,
         keys,

@@ -82,18 +82,18 @@ def protocol_page() -> str:
     """Return the protocol: identities, framing, and each message by channel."""
     from zray.protocol import (
         arguments,
-        chunks,
         frames,
         ids,
         legacy_arguments,
         limits,
-        link_messages,
         messages,
         outcome,
+        peer_messages,
+        transfer_messages,
     )
 
     first, what = about(messages)
-    every = (*messages.MESSAGES, *link_messages.LINK_MESSAGES)
+    every = (*messages.MESSAGES, *peer_messages.LINK_MESSAGES)
     named = list(dict.fromkeys(row.channel for row in every))
     intro = what.partition("mailbox ")[0].strip()
     body = [
@@ -120,7 +120,7 @@ def protocol_page() -> str:
     for module, title in formats.items():
         sentence, details = about(module)
         body += [f"## {title}", "", sentence, "", details, ""]
-    for channel, text in channels(named, what, about(link_messages)[1]).items():
+    for channel, text in channels(named, what, about(peer_messages)[1]).items():
         rows = [row for row in every if row.channel == channel]
         body += [f"## Channel: {channel}", "", text, ""]
         body += table(
@@ -138,8 +138,8 @@ def protocol_page() -> str:
                 for row in rows
             ],
         )
-    body += also_on_links(link_messages)
-    sentence, details = about(chunks)
+    body += also_on_links(peer_messages)
+    sentence, details = about(transfer_messages)
     body += ["## Bulk ports", "", sentence, "", "```", details, "```"]
     return page("Protocol", "zray/protocol", first, "", *body)
 
@@ -317,7 +317,7 @@ def options_page() -> str:
 
 def state_page() -> str:
     """Return the classes of the state API with their columns."""
-    from zray.protocol import state_classes
+    from zray.protocol import state_schema
 
     body = [
         "`zray.util.state` has for each class `list_…(filters=…, limit=100, detail=False)`, for"
@@ -331,13 +331,13 @@ def state_page() -> str:
         " it. `is_truncated`: there are more rows than `limit`.",
         "",
     ]
-    for each in state_classes.CLASSES.values():
+    for each in state_schema.CLASSES.values():
         body += [f"## {each.name}", "", each.covers, ""]
         rows = [(f"`{name}`", text) for name, text in each.columns.items()]
         rows += [(f"`{name}` (detail)", text) for name, text in each.detail.items()]
         body += table(("column", "meaning"), rows)
         body += [f"A summary counts by {' and '.join(each.counted_by)}.", ""]
-    return page("State", "zray/protocol/state_classes.py", *body)
+    return page("State", "zray/protocol/state_schema.py", *body)
 
 
 def whole_api_page() -> str:

@@ -5,11 +5,11 @@ from unittest.mock import Mock
 
 from zray.actors.values import Values
 from zray.client.slab import Slab
+from zray.interrupts.locks import StateLock
 from zray.protocol import outcome
 from zray.refs import ObjectRef
 from zray.serialization import arrays, blob
 from zray.session.session import Session
-from zray.signals.locks import StateLock
 
 STORE_BYTES = 64 << 20
 

@@ -12,8 +12,8 @@ from tests.outbox import sent
 from zray.protocol.specs import TaskSpec
 from zray.session.batches import MODE_MAP, TaskBatch, TaskClass
 from zray.session.outbox import Outbox
-from zray.session.references import Key, References
-from zray.session.tasks import Tasks
+from zray.session.reference_counter import Key, References
+from zray.session.task_submitter import Tasks
 
 ME, NODE, WORKER = b"a-client", b"the-node", b"worker-1"
 ONE, TWO, ERROR = b"\x80one", b"\x80two", b"\x02boom"

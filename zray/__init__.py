@@ -1,29 +1,30 @@
 """zray: a distributed runtime for Python on ZeroMQ.
 
 What    The public names, imported when first used, so that `import zray` costs little.
-            current            init, shutdown; the runtime of this process
+            _global_state            init, shutdown; the runtime of this process
             api                get, put, wait, kill, cancel, get_actor
-            remote_decorators  @remote and @method
+            _decorators  @remote and @method
             remote_function    functions whose calls are tasks
             actor              actor classes, handles, the base class Actor
             refs               ObjectRef, generators of refs, the refs of a map
             logging_config     how a program and its tasks log
             context            get_runtime_context(), fencing_token(): what runs here
-            state, trace, why  what a node says of itself; timeline(); what something waits for
+            state, _timeline, util/explanations  what a node says of itself; timeline(); what
+            something waits for
             errors             every exception; exceptions has them under Ray's names
-            exception_fields   a user's exception taken apart and put together again
+            _exception_fields   a user's exception taken apart and put together again
             signatures         (.pyi) what type checkers see
-            records            classes for plain data
-            delegation         tasks that act for a driver connected by zray://
+            _records            classes for plain data
+            _delegation         tasks that act for a driver connected by zray://
             _syscalls          system calls that a Python build may lack
             dag                graphs of calls that run later: f.bind()
-            method_arguments   what the methods of an actor take
-            dynamic_returns    one ref for all that a generator yields
+            _method_signature   what the methods of an actor take
+            _dynamic_returns    one ref for all that a generator yields
             cloudpickle, cluster_utils, runtime_env: modules that Ray's programs import
-            identities         ids as objects, for Ray's programs
+            _ray_ids         ids as objects, for Ray's programs
             job_config         JobConfig, for Ray's programs
             runtime_context, types: where Ray's programs import some names from
-            refusals           why a module of Ray is not here
+            _import_hooks           why a module of Ray is not here
             internal, experimental: free(), and progress bars of many processes
             testing, pytest_plugin: several nodes on one machine, and a fixture of them
             util/              pools, queues, waiting, serializers
@@ -32,11 +33,11 @@ What    The public names, imported when first used, so that `import zray` costs 
             embedding/         zray in a program that has a loop of its own
             launch/            nodes as processes, settings, addresses
             cli/               zray-node
-            page/              what runs, in a browser
+            dashboard/              what runs, in a browser
             demo/              the demonstration, a user's program: `python -m zray.demo`
             launchers/         files that start clusters: ssh, Slurm, Kubernetes, systemd
             gateway/           clients in any language call actors
-            host/, signals/    this machine; what holds although a handler comes between
+            host/, interrupts/    this machine; what holds although a handler comes between
             net/, protocol/, serialization/, store/: sockets, messages, pickles, shared memory
             brokers/, actors/  the node's processes and the workers', seen through links
 Never   imports zmq, numpy or cloudpickle itself.
@@ -47,13 +48,13 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from zray import refusals
-from zray.protocol.release import VERSION as __version__
+from zray import _import_hooks
+from zray.protocol.version import VERSION as __version__
 
 _HOME = {
     **dict.fromkeys(("cancel", "get", "get_actor", "kill", "put", "wait"), "zray.api"),
-    **dict.fromkeys(("init", "is_initialized", "shutdown"), "zray.current"),
-    **dict.fromkeys(("method", "remote"), "zray.remote_decorators"),
+    **dict.fromkeys(("init", "is_initialized", "shutdown"), "zray._global_state"),
+    **dict.fromkeys(("method", "remote"), "zray._decorators"),
     **dict.fromkeys(("ObjectID", "ObjectRef", "ObjectRefGenerator"), "zray.refs"),
     **dict.fromkeys(
         ("available_resources", "cluster_resources", "get_gpu_ids", "nodes"), "zray.state"
@@ -63,15 +64,15 @@ _HOME = {
             *("ActorClassID", "ActorID", "ClusterID", "FunctionID", "JobID", "NodeID"),
             *("PlacementGroupID", "TaskID", "UniqueID", "WorkerID"),
         ),
-        "zray.identities",
+        "zray._ray_ids",
     ),
     "Actor": "zray.actor",
-    "DynamicObjectRefGenerator": "zray.dynamic_returns",
+    "DynamicObjectRefGenerator": "zray._dynamic_returns",
     "LoggingConfig": "zray.logging_config",
     "embed": "zray.embedding.embed",
     "fencing_token": "zray.context",
     "get_runtime_context": "zray.context",
-    "timeline": "zray.trace",
+    "timeline": "zray._timeline",
 }
 _RAYS_NAMES = {"ObjectID": "ObjectRef"}
 _PYTHON_ONLY = "zray runs Python; programs in other languages call actors by `zray-node gateway`"
@@ -96,15 +97,15 @@ _NOT_HERE = {
 }
 
 if TYPE_CHECKING:
+    from zray._global_state import init, is_initialized, shutdown
+    from zray._timeline import timeline
     from zray.api import cancel
     from zray.context import fencing_token, get_runtime_context
-    from zray.current import init, is_initialized, shutdown
     from zray.embedding.embed import embed
     from zray.logging_config import LoggingConfig
     from zray.refs import ObjectRef, ObjectRefGenerator
     from zray.signatures import Actor, get, get_actor, kill, method, put, remote, wait
     from zray.state import available_resources, cluster_resources, get_gpu_ids, nodes
-    from zray.trace import timeline
 
 __all__ = [
     "Actor",
@@ -153,7 +154,7 @@ def __getattr__(name: str) -> Any:
     return globals()[name]
 
 
-refusals.install()
+_import_hooks.install()
 
 
 def __dir__() -> list[str]:

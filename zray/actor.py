@@ -10,13 +10,13 @@ from functools import cached_property, partial
 from types import FunctionType, GenericAlias, SimpleNamespace
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from zray import current, errors
-from zray.client.environments import for_everywhere, variables_of
-from zray.client.groups import check_request, where_of
-from zray.client.runtime import Runtime
+from zray import _global_state, errors
+from zray._method_signature import ANY, check_arguments, parameters_of, positional_range
+from zray._ray_ids import ActorID
+from zray.client.core_worker import Runtime
+from zray.client.placement_groups import check_request, where_of
+from zray.client.runtime_env import for_everywhere, variables_of
 from zray.errors import ActorExit
-from zray.identities import ActorID
-from zray.method_arguments import ANY, check_arguments, parameters_of, positional_range
 from zray.options.table import JOURNALED, ActorOptions, MethodOptions
 from zray.protocol import messages
 from zray.protocol.limits import OPTION_BYTES_MAX
@@ -193,7 +193,7 @@ class ActorClass(CalledWithOptions):
             SerializationError: the class or an argument cannot be pickled.
             UnschedulableError: no node could ever meet the resources asked for.
         """
-        runtime = current.runtime_if_ready()
+        runtime = _global_state.runtime_if_ready()
         if (
             runtime is None
             or runtime is not self._runtime
@@ -258,14 +258,14 @@ class ActorClass(CalledWithOptions):
 
     def _remote_at_a_node(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorHandle:
         """Create a detached actor of a driver whose own node ends with it: in a task."""
-        from zray.delegation import call_on_a_node, refs_in
+        from zray._delegation import call_on_a_node, refs_in
 
         pending = {ref.id for ref in refs_in(*args, **kwargs) if not ref.done()}
-        source = current.runtime().node
+        source = _global_state.runtime().node
         return call_on_a_node("create_detached", _create, self, args, kwargs, source, pending)
 
     def _prepare(self) -> Runtime:
-        runtime = current.runtime()
+        runtime = _global_state.runtime()
         options = self._options
         # Shared actors live with others, and are placed nowhere.
         where = None if options.isolation == "shared" else where_of(options, runtime)
@@ -302,7 +302,7 @@ class ActorClass(CalledWithOptions):
         return runtime
 
     def __reduce__(self) -> tuple[Any, ...]:
-        options = for_everywhere(current.runtime_if_ready(), self._options)
+        options = for_everywhere(_global_state.runtime_if_ready(), self._options)
         return ActorClass, (self._cls, options)
 
     def __repr__(self) -> str:
@@ -325,7 +325,7 @@ def _create(
     pending: set[bytes],
 ) -> ActorHandle:
     """Create a detached actor with arguments that outlive the node of its driver, ``source``."""
-    from zray.delegation import adopt_refs, refs_in
+    from zray._delegation import adopt_refs, refs_in
 
     adopt_refs(refs_in(*args, **kwargs), source, pending)
     return actor.remote(*args, **kwargs)
@@ -623,7 +623,7 @@ def restore_handle(
     has_order: bool = True,
 ) -> ActorHandle:
     """Make the handle of an actor. Pickles of the last release name this function."""
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     route = runtime.watch_actor(actor, pending_calls_max)
     # A handle of itself, which an actor has, does not say so.
     route.data_only = route.data_only or data_only
@@ -667,7 +667,7 @@ ActorProxy = ActorHandle
 
 def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
     """Return a handle of the living actor of that name, None where there is none."""
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     given = [name, namespace]
     check_size("an actor's name and namespace", given, OPTION_BYTES_MAX, instead="shorten them")
     where = runtime.namespace if namespace is None else namespace
@@ -697,7 +697,7 @@ def exit_actor() -> NoReturn:
 
     Raises TypeError outside of an actor's method.
     """
-    running = current.execution()
+    running = _global_state.execution()
     if running is None or not running.place.actor_id:
         raise TypeError(
             "exit_actor() ends the actor whose method calls it, and this is no actor's method"

@@ -1,7 +1,7 @@
 """get, put, wait, cancel, kill and get_actor.
 
 What    Checks what the program gives, and hands it to the runtime of the refs.
-Never   starts a node itself: zray/current.py does.
+Never   starts a node itself: zray/_global_state.py does.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from zray import errors
-from zray.current import init, is_initialized, runtime, runtime_if_ready, shutdown
+from zray._global_state import init, is_initialized, runtime, runtime_if_ready, shutdown
 from zray.options.timeout import seconds
 from zray.protocol import messages
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
@@ -19,7 +19,7 @@ from zray.serialization.blob import Snapshot
 
 if TYPE_CHECKING:
     from zray.actor import ActorHandle
-    from zray.client.runtime import Runtime
+    from zray.client.core_worker import Runtime
 
 _FEW = 64
 """Refs that zray.wait() looks at one by one."""
@@ -126,7 +126,7 @@ def wait(
         found = current.split_ready(given, num_returns)
         if found is not None:
             return found
-    from zray.client.waits import split  # A program that never blocks in wait() skips this import.
+    from zray.client.wait import split  # A program that never blocks in wait() skips this import.
 
     keys, generators = check_refs(given, "wait")
     return split(runtime(), given, keys, generators, num_returns, timeout, fetch=fetch_local)
@@ -251,7 +251,7 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
     return found
 
 
-# The functions of zray/current.py too: stored code, of whatever release, may name them here.
+# The functions of zray/_global_state.py too: stored code, of whatever release, may name them here.
 __all__ = [
     "cancel",
     "check_refs",

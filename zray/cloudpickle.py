@@ -24,7 +24,7 @@ from cloudpickle import (
 
 from zray import api
 from zray.refs import ObjectRef
-from zray.serialization import collector
+from zray.serialization import contained_refs
 
 _kept: list[ObjectRef[Any]] = []
 """Each of a list of refs that were pickled here."""
@@ -38,11 +38,11 @@ def dump(
     buffer_callback: Callable[[Any], Any] | None = None,
 ) -> None:
     """Write a value to a file as cloudpickle does; objects of the refs in it are kept."""
-    found = collector.start()
+    found = contained_refs.start()
     try:
         cloudpickle.dump(obj, file, protocol, buffer_callback)
     finally:
-        collector.stop(found)
+        contained_refs.stop(found)
     _keep(found)
 
 
@@ -52,11 +52,11 @@ def dumps(
     buffer_callback: Callable[[Any], Any] | None = None,
 ) -> bytes:
     """Return a value as cloudpickle writes it; objects of the refs in it are kept."""
-    found = collector.start()
+    found = contained_refs.start()
     try:
         data: bytes = cloudpickle.dumps(obj, protocol, buffer_callback)
     finally:
-        collector.stop(found)
+        contained_refs.stop(found)
     _keep(found)
     return data
 

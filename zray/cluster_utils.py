@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
-from zray import current, testing
+from zray import _global_state, testing
 from zray.launch import node_address
-from zray.launch.configuration import without_what_only_tunes
+from zray.launch.config import without_what_only_tunes
 from zray.testing import TestNode
 
 cluster_not_supported = False
@@ -60,7 +60,7 @@ class Cluster:
 
     def connect(self, namespace: str | None = None) -> None:
         """Connect this process to the first node."""
-        current.init(self.address, namespace=namespace)
+        _global_state.init(self.address, namespace=namespace)
 
     def add_node(self, wait: bool = True, **node_args: Any) -> TestNode:
         """Start a node; returns once all nodes know each other, whatever ``wait`` says.

@@ -13,20 +13,20 @@ import warnings
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
-from zray import current, errors
+from zray import _global_state, errors
+from zray._ray_ids import ActorID, JobID, NodeID, PlacementGroupID, TaskID, WorkerID
 from zray.actor import ActorHandle, exit_actor, restore_handle
-from zray.identities import ActorID, JobID, NodeID, PlacementGroupID, TaskID, WorkerID
 from zray.protocol import messages
-from zray.protocol.environments import ENVIRONMENT_VARIABLE, GPU_VARIABLE, LOGGING, parts_of
+from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE, GPU_VARIABLE, LOGGING, parts_of
 from zray.protocol.units import device_kind, devices_of
 
 if TYPE_CHECKING:
-    from zray.client.execution import Execution
-    from zray.client.runtime import Runtime
+    from zray.client.core_worker import Runtime
+    from zray.client.task_context import Execution
 
 
 def _runtime() -> Runtime:
-    found = current.runtime_if_ready()
+    found = _global_state.runtime_if_ready()
     if found is None:
         raise errors.NotInitializedError("there is no runtime context before zray.init()")
     return found
@@ -66,12 +66,12 @@ class RuntimeContext:
 
     def get_task_id(self) -> str | None:
         """Return the id of the running task or actor call; None in a driver."""
-        running = current.execution()
+        running = _global_state.execution()
         return None if running is None else running.task_id.hex()
 
     def get_actor_id(self) -> str | None:
         """Return the id of the actor whose method runs; None outside of actors."""
-        running = current.execution()
+        running = _global_state.execution()
         if running is None or not running.place.actor_id:
             return None
         return running.place.actor_id.hex()
@@ -131,7 +131,7 @@ class RuntimeContext:
 
     def get_task_name(self) -> str | None:
         """Return the name of the running task or call: its option ``name``, or its function's."""
-        running = current.execution()
+        running = _global_state.execution()
         return None if running is None else running.name
 
     def get_task_function_name(self) -> str | None:
@@ -140,7 +140,7 @@ class RuntimeContext:
 
     def get_actor_name(self) -> str | None:
         """Return the actor's name, "" for one without; None outside of actors."""
-        running = current.execution()
+        running = _global_state.execution()
         if running is None or not running.place.actor_id:
             return None
         return running.place.actor_name
@@ -154,14 +154,14 @@ class RuntimeContext:
 
     def get_assigned_resources(self) -> dict[str, float]:
         """Return what the running task or actor holds, amount by resource; {} in a driver."""
-        running = current.execution()
+        running = _global_state.execution()
         if running is None:
             return {}
         return {name: units / 10000 for name, units in running.place.resources.items()}
 
     def get_placement_group_id(self) -> str | None:
         """Return the id of the placement group that the task or actor runs in; None for none."""
-        running = current.execution()
+        running = _global_state.execution()
         if running is None or running.place.group is None:
             return None
         group: bytes = running.place.group[0]
@@ -177,7 +177,7 @@ class RuntimeContext:
     @property
     def should_capture_child_tasks_in_placement_group(self) -> bool:
         """Whether what runs here has its own tasks run in its placement group."""
-        running = current.execution()
+        running = _global_state.execution()
         return running is not None and running.place.group is not None and running.place.group[2]
 
     def get_resource_ids(self) -> dict[str, list[str]]:
@@ -190,7 +190,7 @@ class RuntimeContext:
         Kinds are "GPU", and custom resources of these names: "TPU", "HPU", "NPU", "RBLN" and
         "neuron_cores". Each has a list, which is empty where nothing of it is held.
         """
-        running = current.execution()
+        running = _global_state.execution()
         found: defaultdict[str, list[str]] = defaultdict(list, {"GPU": []})
         if running is None or not running.place.gpus:
             return found
@@ -239,7 +239,7 @@ class RuntimeContext:
 
     def is_canceled(self) -> bool:
         """Return whether the running task or call was cancelled: methods may look, and end."""
-        running = current.execution()
+        running = _global_state.execution()
         if running is None or not running.is_cancelled:
             return False
         _runtime_of_life()
@@ -259,7 +259,7 @@ class RuntimeContext:
         return {name: value for name, value in found.items() if value is not None}
 
     def _actor(self, what: str) -> Execution:
-        running = current.execution()
+        running = _global_state.execution()
         if running is None or not running.place.actor_id:
             raise errors.UserError(f"{what} is known inside an actor's methods only")
         return running

@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from zray import errors, refusals
+from zray import _import_hooks, errors
 
 _Run = dict[int, Any]
 """What the nodes of one execute() came to, by their identity."""
@@ -226,7 +226,7 @@ class MultiOutputNode(DAGNode):
         return [_result(each, run) for each in self._args]
 
 
-refusals.as_package(
+_import_hooks.as_package(
     __name__, "class_node", "dag_node", "function_node", "input_node", "output_node"
 )
 

@@ -58,7 +58,7 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
-from .exception_fields import by_rays_name, mix, one_line, user_traceback
+from ._exception_fields import by_rays_name, mix, one_line, user_traceback
 
 
 class ZrayError(Exception):

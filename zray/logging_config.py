@@ -12,7 +12,7 @@ import logging
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from zray import current
+from zray import _global_state
 from zray.context import get_runtime_context
 from zray.errors import OptionError
 
@@ -95,7 +95,7 @@ class _Formatter(logging.Formatter):
 
 def _context() -> dict[str, str]:
     """Return which process of which job this is, and what runs in it."""
-    if current.runtime_if_ready() is None:
+    if _global_state.runtime_if_ready() is None:
         return {}
     context = get_runtime_context()
     found = {

@@ -20,16 +20,16 @@ from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from zray import errors
-from zray.client.awaits import awaited
-from zray.client.futures import future_of
+from zray.client.asyncio_futures import awaited
+from zray.client.thread_futures import future_of
 from zray.protocol.ids import OBJECT_ID_BYTES, is_guest, owner_of, return_number, task_of
-from zray.serialization import collector
+from zray.serialization import contained_refs
 from zray.serialization.reducers import reducers_of_refs
 
 if TYPE_CHECKING:
-    from zray.client.gets import CallsBack, DrivingLoop, Gets
+    from zray.client.get import CallsBack, DrivingLoop, Gets
     from zray.session.batches import TaskBatch
-    from zray.session.streams import Stream
+    from zray.session.generators import Stream
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -38,7 +38,8 @@ _current: Callable[[], Gets] | None = None
 
 
 def set_current(current: Callable[[], Gets]) -> None:
-    """Tell refs that arrive pickled how to find this process's client (zray/current.py does)."""
+    """Tell refs that arrive pickled how to find this process's client (zray/_global_state.py
+    does)."""
     global _current
     _current = current
 
@@ -129,7 +130,7 @@ class ObjectRef(Generic[T_co]):
         """Record that the ref is being pickled, so that its object outlives the journey."""
         if self.client.closed:
             self.client.check_usable()
-        collector.note(self)
+        contained_refs.note(self)
 
     def __copy__(self) -> ObjectRef[T_co]:
         return self

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
 
-from zray import current, errors
-from zray.client.environments import for_everywhere, variables_of
-from zray.client.groups import check_request, where_of
-from zray.client.runtime import STREAMING, Runtime
-from zray.method_arguments import fitting
+from zray import _global_state, errors
+from zray._method_signature import fitting
+from zray.client.core_worker import STREAMING, Runtime
+from zray.client.placement_groups import check_request, where_of
+from zray.client.runtime_env import for_everywhere, variables_of
 from zray.options.table import TaskOptions
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
@@ -34,7 +34,7 @@ from zray.session.batches import TaskClass
 if TYPE_CHECKING:
     from zray.client.arguments import Arguments
     from zray.dag import FunctionNode
-    from zray.serialization.made_anew import Family
+    from zray.serialization.closure_tasks import Family
 
 _VARIANTS_MAX = 256
 _NAMES_MAX = 32
@@ -287,7 +287,7 @@ class RemoteFunction(CalledWithOptions):
                     self._fitting.add(given)
         elif not self._args_min <= len(args) <= self._args_max:
             signature_of(self._function).bind(*args)
-        runtime, returns = current.runtime_if_ready(), self._returns
+        runtime, returns = _global_state.runtime_if_ready(), self._returns
         try:
             if runtime is not None and runtime.lock._is_owned():
                 runtime.refuse_reentry()
@@ -303,7 +303,7 @@ class RemoteFunction(CalledWithOptions):
             streaming = returns == STREAMING
             number = runtime.submit(task_class, call_args, kwargs, streaming=streaming, name=name)
         except errors.ReentrantWaitError:  # A handler has interrupted zray in this thread.
-            runtime = current.runtime()
+            runtime = _global_state.runtime()
             encoded = runtime.snapshot(args, kwargs)
             return runtime.deferred.add(partial(self._submit_deferred, encoded, name), returns)
         if runtime.child_made is not None:
@@ -321,7 +321,7 @@ class RemoteFunction(CalledWithOptions):
 
     def _without_values(self) -> tuple[Runtime, TaskClass]:
         """Return a task class that takes the caller's arguments and no closure values."""
-        runtime = current.runtime()
+        runtime = _global_state.runtime()
         if runtime is not self._runtime or runtime.captured_group is not self._group:
             self._prepare()
         assert self._task is not None
@@ -371,7 +371,7 @@ class RemoteFunction(CalledWithOptions):
             )
 
     def _prepare(self) -> Runtime:
-        runtime = current.runtime()
+        runtime = _global_state.runtime()
         options, code = self._options, self._code.sent
         if code is None or code.runtime is not runtime:
             function = self._function
@@ -427,7 +427,7 @@ class RemoteFunction(CalledWithOptions):
         return declared
 
     def __reduce__(self) -> tuple[Any, ...]:
-        options = for_everywhere(current.runtime_if_ready(), self._options)
+        options = for_everywhere(_global_state.runtime_if_ready(), self._options)
         return RemoteFunction, (self._function, options)
 
     def __repr__(self) -> str:
@@ -471,7 +471,7 @@ def with_dynamic_returns(
         function: the generator.
         retried: its retry_exceptions.
     """
-    from zray.dynamic_returns import collect, fail
+    from zray._dynamic_returns import collect, fail
 
     failing = RemoteFunction(fail, TaskOptions.parse({"num_cpus": 0}))
     kinds = retried if isinstance(retried, tuple) else (Exception,) * retried
@@ -481,11 +481,11 @@ def with_dynamic_returns(
 def with_one_value(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return what runs in the place of a function with num_returns=1: itself, but of generators."""
     if inspect.isgeneratorfunction(function):
-        from zray.dynamic_returns import only
+        from zray._dynamic_returns import only
 
         return partial(only, function)
     if inspect.isasyncgenfunction(function):
-        from zray.dynamic_returns import only_of_async
+        from zray._dynamic_returns import only_of_async
 
         return partial(only_of_async, function)
     return function

@@ -1,14 +1,14 @@
 """RuntimeEnv: the environment of tasks and actors, with a name for each of its parts.
 
 What    Dicts, for whatever takes a runtime_env.
-Never   checks them: who is given one does (zray/options/environment.py).
+Never   checks them: who is given one does (zray/options/runtime_env.py).
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from zray import refusals
+from zray import _import_hooks
 
 
 class RuntimeEnv(dict[str, Any]):
@@ -49,6 +49,6 @@ class RuntimeEnvConfig(dict[str, Any]):
         return dict(self)
 
 
-refusals.as_package(__name__, "runtime_env")
+_import_hooks.as_package(__name__, "runtime_env")
 
 __all__ = ["RuntimeEnv", "RuntimeEnvConfig"]

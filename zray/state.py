@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from zray import current
-from zray.launch.observer import Observer
+from zray import _global_state
+from zray.launch.admin_client import Observer
 from zray.protocol import messages
 
 
@@ -25,7 +25,7 @@ def ask(what: str, *, address: str | None = None, **arguments: Any) -> Any:
         arguments: what the question takes, such as limit=1000 for objects.
     """
     if address is None:
-        return current.runtime().request(messages.INSPECT, what, arguments)
+        return _global_state.runtime().request(messages.INSPECT, what, arguments)
     with Observer(address) as observer:
         return observer.ask(what, **arguments)
 
@@ -41,7 +41,7 @@ def nodes() -> list[dict[str, Any]]:
 
 def get_node_ip_address() -> str:
     """Return the address at which other nodes reach this one; of a node that is alone 127.0.0.1."""
-    own = current.runtime().node.hex()
+    own = _global_state.runtime().node.hex()
     found: list[str] = [row["NodeManagerAddress"] for row in nodes() if row["NodeID"] == own]
     return found[0] if found and found[0] else "127.0.0.1"
 
@@ -63,7 +63,7 @@ def available_resources() -> dict[str, float]:
 
 def get_gpu_ids() -> list[int] | list[str]:
     """Return the GPUs that the running task or actor holds: [] in a driver, or without GPUs."""
-    if not current.in_worker:
+    if not _global_state.in_worker:
         return []
     from zray.context import get_runtime_context
 

@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
-from zray import current, errors
-from zray.launch import configuration, nodes
-from zray.launch.observer import Observer
+from zray import _global_state, errors
+from zray.launch import config, nodes
+from zray.launch.admin_client import Observer
 from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, SHUTDOWN_GRACE_S
 
 _END_TIMEOUT_S = SHUTDOWN_GRACE_S + 10.0
@@ -158,7 +158,7 @@ class Cluster:
             "object_store_memory": object_store_memory,
         }
         # Not from variables or files: a test asks for what it needs and gets nothing else.
-        settings = configuration.resolve(
+        settings = config.resolve(
             given, environ={}, folder=os.sep, called="Cluster.add_node()"
         ).node()
         cluster: dict[str, Any] = {
@@ -271,8 +271,11 @@ class Cluster:
 
     def shutdown(self) -> None:
         """Disconnect this process where it is connected here, and end all nodes. Safe to repeat."""
-        if current.is_initialized() and current.runtime().directory in self._directories():
-            current.shutdown()
+        if (
+            _global_state.is_initialized()
+            and _global_state.runtime().directory in self._directories()
+        ):
+            _global_state.shutdown()
         leaving, self._nodes = self._nodes, []
         for node in leaving:
             self._remember_processes(node)

@@ -14,9 +14,9 @@ from itertools import groupby
 from zray.errors import GcsError
 from zray.protocol.packing import packb, unpackb
 
-from ..disk.store import Change, Row
-from .group import TABLE as VOTERS_TABLE
-from .tables_copy import Copied, IncomingTables, page_of
+from ..storage.store import Change, Row
+from .apply import VOTERS_TABLE
+from .snapshot import Copied, IncomingTables, page_of
 
 LEFT_OUT = frozenset((VOTERS_TABLE, "keys"))
 _ROWS = "rows"

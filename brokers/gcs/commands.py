@@ -1,6 +1,6 @@
 """The commands of the GCS, in one table.
 
-What    A row has a command's name, its fields with a check of each, its rule (rules.py), and what
+What    A row has a command's name, its fields with a check of each, its rule (apply.py), and what
         it gives.
             write     changes tables; numbered in its session, happens exactly once
             read      changes nothing; numbered, happens at least once
@@ -18,18 +18,18 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from zray.errors import GcsError, RemoteProtocolError
-from zray.protocol.field_checks import is_count, is_flag
 from zray.protocol.ids import OBJECT_ID_BYTES, PROCESS_ID_BYTES
 from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.packing import packb
 from zray.protocol.roles import LINKED
+from zray.protocol.validators import is_count, is_flag
 
-from ..disk.entries import VOTER_ID_BYTES
-from ..disk.store import CHANGES_MAX, Entry, State
-from .ends import NODE_PREFIX_BYTES, Applied
-from .loads import ROW_BYTES_MAX
+from ..raft.log import VOTER_ID_BYTES
+from ..storage.store import CHANGES_MAX, Entry, State
+from .apply import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, RULES, Rule
+from .apply_deaths import NODE_PREFIX_BYTES, Applied
+from .load_reports import ROW_BYTES_MAX
 from .records import ActorRecord, JobRecord
-from .rules import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, RULES, Rule
 from .wire import SESSION_BYTES, Check
 
 OPEN_TABLES = frozenset(("kv", "groups", "ledgers", "checkpoints", "cluster"))

@@ -14,14 +14,14 @@ from collections.abc import Callable
 from typing import Any
 
 from zray.errors import RemoteProtocolError
-from zray.protocol.packing import packb
+from zray.protocol.packing import packb, unpack_plain
 from zray.protocol.roles import Role, may_claim
 
+from .apply_deaths import NODE_PREFIX_BYTES, job_place
 from .code_gc import detached_key
 from .commands import COMMANDS, KEYS_TABLE
-from .ends import NODE_PREFIX_BYTES, job_place
 from .wire import COMMANDS as NUMBERED
-from .wire import pack, unpack, unpack_plain
+from .wire import pack, unpack
 
 Speaker = tuple[bytes, str]
 """The node that a session speaks for, b"" for none, and the role it has joined with."""

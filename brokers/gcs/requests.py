@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from .machine import Request
+from .state_machine import Request
 
 BATCH_BYTES_MAX = 64 << 20
 """Requests that wait for one commit; and those that wait for room on the way back."""

@@ -25,18 +25,18 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from zray import errors
-from zray.net.gcs_link import GcsEndpoint
+from zray.net.gcs_stream import GcsEndpoint
 from zray.net.poller import READABLE, new_poller
-from zray.net.wake import Wake
+from zray.net.wakeup_fd import Wake
 from zray.protocol.packing import packb
 
-from ..disk.logged import LoggedStore, open_logged
-from ..disk.recovery import recovered
-from ..disk.voter_file import voter_of
+from ..storage.recovery import recovered
+from ..storage.voter_id import voter_of
+from ..storage.wal_store import LoggedStore, open_logged
+from .heartbeat_thread import Relief
 from .permissions import Permissions
-from .relayed import JOINS, VOTER, Ended, Heard, Here, Link, Peers, Said, VoterSaid
-from .relief import Relief
-from .voter import Voter
+from .proxied_clients import JOINS, VOTER, Ended, Heard, Here, Link, Peers, Said, VoterSaid
+from .raft_node import Voter
 from .wire import is_renewal
 
 _BATCH_MESSAGES = 4000
@@ -51,7 +51,7 @@ _NOTES_MAX = 20
 
 
 class Endpoint(Link, Protocol):
-    """What the server needs of a link; see zray/net/gcs_link.py."""
+    """What the server needs of a link; see zray/net/gcs_stream.py."""
 
     @property
     def descriptors(self) -> tuple[int, ...]:

@@ -25,7 +25,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zray.errors import RemoteProtocolError
-from zray.protocol.packing import packb, unpackb
+from zray.protocol.packing import packb, unpack_plain
 
 VERSION = 1
 SESSION_BYTES = 16
@@ -156,15 +156,3 @@ def unpack(frame: bytes, *, to_gcs: bool) -> tuple[int, list[Any]]:
         if not checks[place](field):
             raise RemoteProtocolError(f"{name} with a malformed field {place}")
     return kind, fields
-
-
-def unpack_plain(packed: bytes) -> Any:
-    """Return what msgpack has packed.
-
-    Raises:
-        RemoteProtocolError: the bytes are not msgpack.
-    """
-    try:
-        return unpackb(packed, strict_map_key=False)
-    except Exception as error:  # msgpack raises a dozen types for malformed input
-        raise RemoteProtocolError(f"bytes that are not msgpack: {error}") from None

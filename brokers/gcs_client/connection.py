@@ -4,7 +4,7 @@ What    GcsConnection drives the session from the node's loop, feeds what the GC
         the membership, and gives the node the cluster's tables. Its frames go by the link to the
         head, the node beside which the GCS leads; in the head itself, straight to the GCS process.
         Where the link ends, or another one leads, that is dialled at once: the session lives on.
-Never   waits for the GCS; decides who is a member (brokers/links/membership.py); does what follows
+Never   waits for the GCS; decides who is a member (brokers/peers/membership.py); does what follows
         from that (brokers/cluster.py).
 """
 
@@ -15,24 +15,24 @@ from collections.abc import Callable
 from typing import Any
 
 from zray import errors
-from zray.protocol import link_messages
+from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId
 from zray.protocol.roles import Role
 
-from ..disk.store import Change
 from ..gcs.commands import Command
 from ..gcs.records import NodeRecord
 from ..gcs.wire import is_soft
-from ..links.members import Members
-from ..links.membership import Membership, NodeRow
-from ..links.roster_sharing import RosterSharing
+from ..peers.acl_sync import RosterSharing
+from ..peers.members import Members
+from ..peers.membership import Membership, NodeRow
 from ..processes.loop import Loop
+from ..storage.store import Change
 from .frames import PIECE_BYTES, Assembly, pieces
-from .ranges import RangeUpdate
+from .leader_tracker import Whereabouts
 from .session import Done, GcsSession
-from .succession import Succession
+from .successor import Succession
 from .tables import GcsTables
-from .whereabouts import Whereabouts
+from .watches import RangeUpdate
 
 _TICK_S = 0.1
 _PIECE_S = 0.005
@@ -141,7 +141,7 @@ class GcsConnection:
             self._large_bytes, self._large_link = len(frame), link
             self._send_large()
             return True
-        kind, nbytes = link_messages.GCS_CALL, len(frame)
+        kind, nbytes = peer_messages.GCS_CALL, len(frame)
         return members.send_by(link, kind, 0, nbytes, payloads=(frame,))
 
     def process_started(self, send: Callable[[bytes], bool]) -> None:
@@ -153,7 +153,7 @@ class GcsConnection:
         members, link = self._members, self._large_link
         while self._large and not members.is_clogged(link):
             offset, piece = self._large.popleft()
-            message = (link_messages.GCS_CALL, offset, self._large_bytes)
+            message = (peer_messages.GCS_CALL, offset, self._large_bytes)
             if not members.send_by(link, *message, payloads=(piece,)):
                 self._large.clear()  # The session will repeat it.
 

@@ -4,7 +4,7 @@ What    The two share a socket: its end tells either of the other's death at onc
         reached at the same place in the directory, by this machine alone. Beside one that serves
         another one waits, with all imported, for the byte on its socket that says that its turn has
         come: leases run out while nobody renews them, and a busy machine imports for seconds. One
-        that says nothing for too long (brokers/gcs_client/silence.py) is killed, and replaced
+        that says nothing for too long (brokers/gcs_client/watchdog.py) is killed, and replaced
         alike.
 Never   speaks with the GCS: that is a session, as every node has one; waits for a process to end.
 """
@@ -21,13 +21,13 @@ from collections.abc import Callable
 from typing import Any
 
 from zray.errors import NodeStartError
-from zray.net.mailbox import ipc_endpoint
+from zray.net.node_sockets import ipc_endpoint
 from zray.net.poller import is_readable
 from zray.protocol.ids import NodeId
 from zray.protocol.limits import NODE_START_TIMEOUT_S
 
-from ..gcs.relayed import BEGINS, JOINS
-from .silence import STOPPED, STOPPED_S, Silence
+from ..gcs.proxied_clients import BEGINS, JOINS
+from .watchdog import STOPPED, STOPPED_S, Silence
 
 _FIRST_START_S = NODE_START_TIMEOUT_S - 5.0
 """The node reports a GCS that does not start just before its launcher gives up on the node."""

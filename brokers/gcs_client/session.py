@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from zray._records import define
 from zray.errors import (
     GcsError,
     GcsFencedError,
@@ -23,11 +24,10 @@ from zray.errors import (
 )
 from zray.protocol.limits import NODE_LEASE_S
 from zray.protocol.packing import packb
-from zray.records import define
 
+from ..gcs.apply import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, function_commands
 from ..gcs.commands import Command, check_command
 from ..gcs.records import code_hash
-from ..gcs.rules import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, function_commands
 from ..gcs.wire import (
     ANSWERS,
     COMMANDS,
@@ -42,7 +42,7 @@ from ..gcs.wire import (
     pack,
     unpack,
 )
-from .ranges import RANGES_MAX, OnRange, WatchedRanges
+from .watches import RANGES_MAX, OnRange, WatchedRanges
 
 ASK_TIMEOUT_S = 30.0
 BEAT_S = 0.25

@@ -15,8 +15,8 @@ from zray.errors import GcsError
 from zray.protocol.ids import ActorId, ProcessId
 from zray.protocol.specs import ActorSpec
 
+from ..lineage.local_tables import Catalog
 from ..processes.loop import Loop
-from ..records.catalog import Catalog
 
 Done = Callable[[Any, Exception | None], None]
 """Called once with (result, None) or (None, error)."""

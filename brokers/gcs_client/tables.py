@@ -13,23 +13,23 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from zray import errors
+from zray._records import define
 from zray.protocol.ids import ActorId, NodeId, ProcessId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
 from zray.protocol.specs import ActorSpec
-from zray.records import define
 
+from ..gcs.apply_deaths import NODE_PREFIX_BYTES, job_place
 from ..gcs.code_gc import detached_key
 from ..gcs.commands import PAGE_LEN_MAX, Command
-from ..gcs.ends import NODE_PREFIX_BYTES, job_place
 from ..gcs.permissions import may_ask
 from ..gcs.records import ActorRecord
-from ..links.members import Members
-from ..links.membership import Membership
+from ..lineage.local_tables import KV_COMMANDS, STATES, Catalog
+from ..peers.members import Members
+from ..peers.membership import Membership
 from ..processes.jobs import JOB_VARIABLE
 from ..processes.loop import Loop
-from ..processes.peers import Processes
-from ..records.catalog import KV_COMMANDS, STATES, Catalog
+from ..processes.registry import Processes
 from .session import ASK_TIMEOUT_S, GcsSession
 from .shared_tables import Done, Hold, OwnActor, OwnTables, Settled
 

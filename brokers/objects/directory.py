@@ -16,12 +16,12 @@ from zray.protocol import outcome
 from zray.protocol.ids import NodeId, ObjectId, ProcessId, owner_of
 from zray.protocol.purposes import Purpose
 
-from .evacuation import Evacuation
-from .homes import Homes
-from .left_behind import left_behind
+from .drain import Evacuation
+from .orphaned_results import left_behind
+from .ownership import Homes
 from .reconstruction import Reconstruction
-from .second_copies import SecondCopies
-from .sharing import (
+from .replication import SecondCopies
+from .types import (
     ESTATE,
     LINEAGE,
     TAKEOVER,

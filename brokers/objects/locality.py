@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from zray.protocol.ids import NodeId, ObjectId
 
-from ..capacity.placement import Locality
+from ..resources.node_selection import Locality
 from .directory import ObjectDirectory
 
 

@@ -12,13 +12,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Protocol
 
+from zray._records import define
 from zray.protocol import outcome
 from zray.protocol.ids import TASK_NUMBER_BITS, ObjectId, ProcessId, number_of, object_id, task_of
 from zray.protocol.purposes import Purpose
-from zray.records import define
 
-from .homes import Homes
-from .sharing import LINEAGE, Command, DeleteSpilled, Entry, Reconstruct, RunAgain
+from .ownership import Homes
+from .types import LINEAGE, Command, DeleteSpilled, Entry, Reconstruct, RunAgain
 
 _RESTS, _WANTED, _WAITS, _RUNS = range(4)
 

@@ -20,8 +20,8 @@ import tempfile
 import threading
 import zlib
 
+from zray._records import frozen
 from zray.errors import ObjectLostError, OutOfDiskError
-from zray.records import frozen
 
 _STEP_BYTES = 8 << 20
 """Bytes of one system call and one checksum: the second reads from the cache what the first had."""
@@ -78,7 +78,7 @@ class SpillStore:
         self._lock = threading.Lock()  # The node deletes while its spill thread writes.
         os.makedirs(directory, mode=0o700, exist_ok=True)
         self.extents_path = os.path.join(directory, "extents")
-        """Of the file for objects that are used from disk (zray/store/disk_extents.py)."""
+        """Of the file for objects that are used from disk (zray/store/fallback_allocation.py)."""
         for name in os.listdir(directory):
             if name.endswith(_SUFFIX) or name == "extents":
                 os.unlink(os.path.join(directory, name))

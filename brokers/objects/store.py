@@ -20,16 +20,16 @@ from typing import Any
 from zray.errors import ObjectLostError, ObjectStoreFullError, OutOfDiskError
 from zray.protocol.limits import STORE_FULL_WAIT_S
 from zray.protocol.outcome import ON_DISK
-from zray.store.memory_file import PAGE_BYTES
+from zray.store.memfd import PAGE_BYTES
 from zray.store.segment import Segment
 
 from .allocator import Allocator, Extent
-from .asked import Asked
 from .directory import ObjectDirectory
-from .disk_room import DiskRoom
-from .sharing import Entry, FreeExtent
+from .fallback_allocator import DiskRoom
+from .reclaim_requests import Asked
 from .spill import SpillStore
 from .spill_thread import SpillThread
+from .types import Entry, FreeExtent
 
 _SPARES_MAX = 63
 _SPARES_BYTES = 4 << 20

@@ -10,7 +10,7 @@ import select
 from collections.abc import Callable
 
 from zray.net.poller import READABLE
-from zray.net.wake import Wake
+from zray.net.wakeup_fd import Wake
 
 
 class Loop:

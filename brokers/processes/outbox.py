@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any, Generic, TypeVar
 
-from zray.records import define
+from zray._records import define
 
 Command = TypeVar("Command")
 

@@ -7,7 +7,7 @@ Never   loses a line: what is not shown is in the count.
 
 from __future__ import annotations
 
-from zray.protocol.printed import MARK
+from zray.protocol.log_lines import MARK
 
 Line = tuple[str, bool, str]
 """Who has printed it, whether to stderr, and the text."""

@@ -3,7 +3,7 @@
 What    The node that had borrowed them is gone. Where it is dead they wait for its successor, which
         says whom it takes on. Where it lives, and only the link is cut, it begins their next lives
         elsewhere when the lease is over that it had given: by then they end.
-Never   decides until when an actor may run (brokers/dispatching/host_leases.py).
+Never   decides until when an actor may run (brokers/actor_manager/leases.py).
 Spec    docs/explanation/no-two-copies.md, "A living actor gets another home".
 """
 
@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from zray._records import frozen
 from zray.protocol.ids import NodeId, ProcessId
-from zray.records import frozen
 
 WAIT_S = 10.0
 """A successor that has said nothing by then has no way to this node."""

@@ -13,7 +13,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from itertools import takewhile
 
-from .work import Range, Shape
+from .types import Range, Shape
 
 _CANCELS_MAX = 10_000
 """Batches with remembered cancels; beyond it the oldest are forgotten, and those tasks run."""

@@ -25,24 +25,22 @@ from zray.protocol.limits import (
 )
 from zray.protocol.units import CPU
 
-from ..capacity.placement import ANYWHERE, SPREAD, Locality
-from ..capacity.resources import ResourceSet
 from ..processes.jobs import ends_with, is_plain, job_of
-from .books import SHAPES_MANY, Books
-from .borrowing import Borrowing
-from .claims import Claims
-from .crashes import Crashes
-from .fitting import Fitting
+from ..resources.node_resources import ResourceSet
+from ..resources.node_selection import ANYWHERE, SPREAD, Locality
+from .auto_resources import Fitting
+from .exiting_workers import Leaving
+from .feasibility import Places
 from .group_states import GroupStates
-from .leaving import Leaving
-from .lending import Lending
-from .offering import Offering
-from .places import Places
+from .idle_offers import Offering
+from .oom_policy import Shortage
 from .queues import missing_ranges
-from .rebalancing import LONG_STUCK_S, Rebalancing
-from .shortage import Shortage
-from .stragglers import Stragglers
-from .work import (
+from .remote_grants import Lending
+from .retries import Crashes
+from .speculation import Stragglers
+from .spillback import Borrowing
+from .state import SHAPES_MANY, Books
+from .types import (
     IDLE,
     RUNNING,
     STARTING,
@@ -57,10 +55,12 @@ from .work import (
     TaskClass,
     WorkerState,
 )
+from .work_stealing import LONG_STUCK_S, Rebalancing
 from .worker_leases import WorkerLeases
+from .worker_requests import Claims
 
 if TYPE_CHECKING:
-    from zray.protocol.noted_tasks import NotedTasks
+    from zray.protocol.at_most_once import NotedTasks
 
 NO_INPUTS: Mapping[int, Locality] = {}
 _JOB_ENDED = "its job has ended"

@@ -15,11 +15,11 @@ from collections import deque
 from zray.protocol import messages
 from zray.protocol.limits import LEASE_TURN_S
 
-from ..capacity.bundles import names_devices
-from ..capacity.placement import ANYWHERE
 from ..processes.jobs import is_plain
-from .books import Books
-from .work import LEASED, RUNNING, Granted, TaskClass, WorkerState
+from ..resources.bundles import names_devices
+from ..resources.node_selection import ANYWHERE
+from .state import Books
+from .types import LEASED, RUNNING, Granted, TaskClass, WorkerState
 
 
 class WorkerLeases:

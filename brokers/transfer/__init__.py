@@ -4,12 +4,12 @@ What    A machine decides who sends which chunk to whom; a thread moves bytes be
         and sockets, so that the node's loop never waits for them.
 Never   knows who refers to an object.
 
-Map (P = pure machine, S = shell)
+Files (P = pure state machine, S = does I/O):
 
-    machine.py      P  both sides together
-    pulls.py        P  the pulling side: which chunk is asked from whom
-    serving.py      P  the serving side: who is sent which chunk
-    copies.py       P  an object in this node's memory, and who reads it from elsewhere
-    commands.py     P  what the machine commands
-    bulk.py         S  the thread
+    manager.py       P  both sides together
+    pull_manager.py  P  the pulling side: which chunk is asked from whom
+    push_manager.py  P  the serving side: who is sent which chunk
+    copies.py        P  an object in this node's memory, and who reads it from elsewhere
+    commands.py      P  what the machine commands
+    io_thread.py     S  the thread
 """

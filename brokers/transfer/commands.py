@@ -1,16 +1,16 @@
 """What the transfer machine commands.
 
-What    The vocabulary of machine.py. Some commands are for the node's loop (memory, the
+What    The vocabulary of manager.py. Some commands are for the node's loop (memory, the
         directory, those who wait), the others for the bulk thread (sockets).
 Never   has behaviour.
 """
 
 from __future__ import annotations
 
-from zray.protocol.chunks import Message
+from zray._records import define
 from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import Purpose
-from zray.records import define
+from zray.protocol.transfer_messages import Message
 
 Peer = bytes
 """A node's bulk socket: its routing id, another one after every restart of the node."""

@@ -7,9 +7,9 @@ Never   decides.
 
 from __future__ import annotations
 
-from zray.protocol.chunks import Ask
 from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import Purpose
+from zray.protocol.transfer_messages import Ask
 
 from .commands import Peer
 

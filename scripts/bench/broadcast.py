@@ -18,7 +18,7 @@ import zray
 from scripts.bench import measuring
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.testing import Cluster, TestNode
 
 TITLE = "Broadcast"

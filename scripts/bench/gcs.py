@@ -25,11 +25,11 @@ from scripts.bench import measuring
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve, Row
 from scripts.bench.measuring import Latency
-from zray.brokers.disk.engine import LmdbStore
-from zray.brokers.disk.store import Change
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs_client.session import GcsSession
-from zray.net.gcs_link import GcsPeer
+from zray.brokers.storage.lmdb_store import LmdbStore
+from zray.brokers.storage.store import Change
+from zray.net.gcs_stream import GcsPeer
 from zray.testing import Cluster
 from zray.util import kv
 

@@ -23,9 +23,9 @@ from scripts.bench import measuring
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve
 from zray.net.curve import ClusterKeys, Role, secure_client, secure_server
-from zray.net.link_inbox import LinkInbox
-from zray.net.links import Links
-from zray.net.mailbox import new_context
+from zray.net.node_sockets import new_context
+from zray.net.peer_dealers import Links
+from zray.net.peer_router import LinkInbox
 
 TITLE = "Links"
 ABOUT = """All that two nodes say to each other goes over one link: ZeroMQ over TCP, with CURVE

@@ -23,7 +23,7 @@ import zray
 from scripts.bench import measuring
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve
-from zray.store.memory_room import cgroup_folders
+from zray.store.available_memory import cgroup_folders
 
 TITLE = "More memory than there is"
 ABOUT = """The program says nothing of memory: its node stops a task before the kernel kills one,

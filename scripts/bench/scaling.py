@@ -21,11 +21,11 @@ from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve, Row
 from scripts.bench.report import machine
 from tests.sim.cluster import BOTTOM_UP, CENTRAL, RANDOM, Cluster, Costs, Load
-from zray.brokers.capacity.load import LoadTable, NodeLoad
-from zray.brokers.capacity.placement import Request, choose
-from zray.brokers.capacity.resources import ResourceSet
+from zray.brokers.resources.load_table import LoadTable, NodeLoad
+from zray.brokers.resources.node_resources import ResourceSet
+from zray.brokers.resources.node_selection import Request, choose
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.protocol import frames, link_messages
+from zray.protocol import frames, peer_messages
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 TITLE = "Scaling"
@@ -126,7 +126,7 @@ def message_us() -> float:
     begin = time.process_time()
     for number in range(messages):
         fields = (number, {CPU: 1}, {CPU: 1}, [], False, False, False)
-        packed = frames.pack(link_messages.BORROW, *fields)
+        packed = frames.pack(peer_messages.BORROW, *fields)
         frames.unpack(packed)
     return (time.process_time() - begin) / messages * 1e6
 

@@ -21,11 +21,11 @@ import zmq
 from scripts.bench import measuring
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve, Row
-from zray.brokers.transfer.bulk import Bulk
 from zray.brokers.transfer.commands import Allocate, Arrived, Failed, Locate
+from zray.brokers.transfer.io_thread import Bulk
 from zray.net.curve import ClusterKeys, Role, secure_client, secure_server
 from zray.net.poller import READABLE, new_poller
-from zray.net.wake import Wake
+from zray.net.wakeup_fd import Wake
 from zray.protocol.purposes import Purpose
 from zray.store.segment import Segment
 

@@ -25,7 +25,7 @@ import zray
 from scripts.bench import limits, measuring
 from scripts.bench.bench_node import NUM_CPUS, Bench, idle_workers
 from scripts.bench.curve import Curve, Row, number
-from zray.store.memory_file import memory_file
+from zray.store.memfd import memory_file
 from zray.testing import Cluster
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 

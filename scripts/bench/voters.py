@@ -19,10 +19,10 @@ from scripts.bench import measuring
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve
 from scripts.bench.gcs import Asker, pipelined_per_s, started_gcs
-from zray.brokers.disk.engine import LmdbStore
-from zray.brokers.disk.log import DiskFolder, FileLog
-from zray.brokers.disk.store import Change
-from zray.launch.observer import Observer
+from zray.brokers.storage.lmdb_store import LmdbStore
+from zray.brokers.storage.store import Change
+from zray.brokers.storage.wal import DiskFolder, FileLog
+from zray.launch.admin_client import Observer
 from zray.testing import Cluster
 
 TITLE = "Three voters"

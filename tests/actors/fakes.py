@@ -14,15 +14,15 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
-from zray.actors.around import Around
-from zray.actors.work import TaskClass, TaskRange
-from zray.actors.worker import Worker
-from zray.client.origins import Origins
-from zray.client.runtime import Runtime
+from zray.actors.process.worker_process import Worker
+from zray.actors.runtime_env.activation import Around
+from zray.actors.work_queue import TaskClass, TaskRange
+from zray.client.core_worker import Runtime
+from zray.client.lineage_reporter import Origins
+from zray.interrupts.locks import OwnLock
 from zray.protocol import frames
 from zray.session.session import Session
-from zray.signals.locks import OwnLock
-from zray.store.begun_calls import Notes
+from zray.store.started_calls import Notes
 
 ME, NODE, CALLER, OTHER = b"a-worker", b"the-node", b"a-caller", b"somebody"
 

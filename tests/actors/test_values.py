@@ -17,8 +17,8 @@ from tests.actors.fakes import FakeRuntime
 from tests.argument_records import record, stored_call
 from zray.actors import values as values_module
 from zray.actors.values import Values
-from zray.actors.work import TaskClass, TaskRange
-from zray.client.runtime import Runtime
+from zray.actors.work_queue import TaskClass, TaskRange
+from zray.client.core_worker import Runtime
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import object_id
 from zray.protocol.packing import packb

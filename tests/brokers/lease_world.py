@@ -15,11 +15,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 
-from zray.brokers.dispatching.fences import ActorFences, FreeName, Stopped
-from zray.brokers.dispatching.host_leases import HostLeases
-from zray.brokers.links.membership import Membership
+from zray.brokers.actor_manager.fencing import ActorFences, FreeName, Stopped
+from zray.brokers.actor_manager.leases import HostLeases
+from zray.brokers.peers.membership import Membership
 from zray.protocol.limits import NODE_LEASE_S
-from zray.protocol.link_messages import HOST_RENEW
+from zray.protocol.peer_messages import HOST_RENEW
 
 HOME, HOST = b"home" + bytes(4), b"host" + bytes(4)
 WORKER, ACTOR = b"hostwork", b"homeactor0000000"

@@ -17,23 +17,23 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from zray.brokers.cluster import Cluster
-from zray.brokers.commands import perform_objects
-from zray.brokers.link_calls import handle, object_rules
-from zray.brokers.links.early_words import EarlyWords
-from zray.brokers.links.members import Member, Members
-from zray.brokers.links.membership import Inherit, Membership, NodeRow
-from zray.brokers.links.relays import Relays
+from zray.brokers.handlers.commands import perform_objects
+from zray.brokers.handlers.peer_messages import handle, object_rules
 from zray.brokers.objects.allocator import Extent
 from zray.brokers.objects.directory import ObjectDirectory
-from zray.brokers.objects.elsewhere import ObjectsElsewhere
+from zray.brokers.objects.remote_objects import ObjectsElsewhere
+from zray.brokers.peers.deferred_messages import EarlyWords
+from zray.brokers.peers.members import Member, Members
+from zray.brokers.peers.membership import Inherit, Membership, NodeRow
+from zray.brokers.peers.relay import Relays
 from zray.brokers.transfer import commands
-from zray.net.link_inbox import Sender
+from zray.net.peer_router import Sender
 from zray.protocol import messages, outcome
-from zray.protocol.envelopes import Reassembly, check_envelope, destination_of, seal
 from zray.protocol.frames import pack
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id, node_of, object_id, process_id
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.purposes import Purpose
+from zray.protocol.relay import Reassembly, check_envelope, destination_of, seal
 from zray.protocol.roles import Role
 
 LOST, OWNER_DIED = b"\x02lost", b"\x02owner"

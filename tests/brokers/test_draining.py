@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.capacity.resources import ResourceSet
-from zray.brokers.dispatching.dispatcher import Dispatcher
+from zray.brokers.actor_manager.manager import Dispatcher
 from zray.brokers.draining import TOLD_S, Draining
-from zray.brokers.processes.peers import Processes
+from zray.brokers.processes.registry import Processes
+from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.protocol import link_messages
+from zray.protocol import peer_messages
 from zray.protocol.ids import node_id, process_id
 
 OWN, OTHER = node_id(b"ours"), node_id(b"them")
@@ -49,7 +49,7 @@ class World(dict[bytes, Any]):
         )
 
     def send(self, node: bytes, kind: int, blockers: list[str] | None) -> None:
-        assert (node, kind) == (OTHER, link_messages.LEAVING)
+        assert (node, kind) == (OTHER, peer_messages.LEAVING)
         self.told.append(blockers)
 
     def stop(self, reason: str) -> None:

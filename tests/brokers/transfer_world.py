@@ -21,9 +21,9 @@ from zray.brokers.transfer.commands import (
     SendChunk,
     Unpin,
 )
-from zray.brokers.transfer.machine import Transfer
-from zray.protocol.chunks import CHUNK_BYTES, Ask, pack, unpack
+from zray.brokers.transfer.manager import Transfer
 from zray.protocol.purposes import Purpose
+from zray.protocol.transfer_messages import CHUNK_BYTES, Ask, pack, unpack
 
 MIB = CHUNK_BYTES
 SPACE = 1 << 40

@@ -23,7 +23,7 @@ from tests.cluster.nodes import Place
 from tests.multinode.gcs_processes import gcs_pid
 from tests.waiting import wait_until
 from zray.errors import ClusterError
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 
 ROOT = Path(__file__).parents[2]
 SMALL = ("--json", "--object-store-memory", "128MiB", "--num-cpus", "1")

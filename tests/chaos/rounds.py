@@ -24,8 +24,8 @@ import psutil
 
 from tests.leaks import open_descriptors
 from tests.waiting import wait_until
+from zray.launch.admin_client import Observer
 from zray.launch.nodes import launch_node
-from zray.launch.observer import Observer
 
 ROOT = Path(__file__).parents[2]
 SETTINGS: dict[str, Any] = {"num_cpus": 2, "object_store_memory": 128 << 20, "resources": {}}

@@ -24,7 +24,7 @@ import zray
 from tests.cluster.nodes import Place
 from tests.cluster.observing import wait_for_empty_store
 from tests.leaks import Snapshot
-from zray.current import Context
+from zray._global_state import Context
 from zray.testing import Cluster
 
 HERE = Path(__file__).parent

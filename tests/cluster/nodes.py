@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 
 from tests.waiting import wait_until
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 
 COMMAND = [sys.executable, "-m", "zray.cli"]
 

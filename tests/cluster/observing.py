@@ -15,14 +15,14 @@ import pytest
 
 import zray
 from tests.waiting import wait_until
-from zray import current
+from zray import _global_state
 from zray.errors import ObjectStoreFullError
 from zray.protocol import messages
 
 
 def ask(what: str, **arguments: Any) -> Any:
     """Return the node's answer to one question of INSPECT."""
-    return current.runtime().request(messages.INSPECT, what, arguments)
+    return _global_state.runtime().request(messages.INSPECT, what, arguments)
 
 
 def keep_printed(monkeypatch: pytest.MonkeyPatch) -> StringIO:
@@ -39,7 +39,7 @@ def keep_printed(monkeypatch: pytest.MonkeyPatch) -> StringIO:
 def store() -> dict[str, Any]:
     """Return the sizes of the node's object store, after everything dropped here was reported."""
     gc.collect()
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     runtime.flush()
     sizes: dict[str, Any] = ask("status")["store"]
     return sizes
@@ -47,12 +47,12 @@ def store() -> dict[str, Any]:
 
 def give_back() -> None:
     """Give this process's warm extents back, as it would when the node is short of memory."""
-    current.runtime().objects.give_back()
+    _global_state.runtime().objects.give_back()
 
 
 def _press(capacity_bytes: int) -> None:
     """Ask for all the memory there is: workers give back the extents that they keep warm."""
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     with contextlib.suppress(ObjectStoreFullError):
         offset = runtime.request(messages.ALLOCATE, capacity_bytes)[0]
         runtime.call(messages.FREE, [offset])

@@ -16,7 +16,7 @@ import pytest
 import zray
 from tests.cluster.programs import PAUSE_S, Counter, double, wait_for
 from tests.waiting import wait_until
-from zray.current import runtime
+from zray._global_state import runtime
 
 pytestmark = [
     pytest.mark.usefixtures("node"),
@@ -449,9 +449,9 @@ def test_thirty_two_threads_share_one_session():
 
 
 def test_a_module_of_zray_never_hides_a_function_of_the_same_name():
+    import zray._decorators
+    import zray._timeline
     import zray.actor
-    import zray.remote_decorators
-    import zray.trace
 
     assert callable(zray.remote)
     assert callable(zray.method)

@@ -12,7 +12,7 @@ import pytest
 
 import zray
 from tests.cluster.programs import count_to, double, wait_for
-from zray.current import runtime
+from zray._global_state import runtime
 
 pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.any_driver]
 

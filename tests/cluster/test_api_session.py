@@ -20,7 +20,7 @@ import pytest
 import zray
 from tests.cluster.programs import Counter, double, wait_for
 from tests.waiting import wait_until
-from zray import current, errors
+from zray import _global_state, errors
 from zray.job_config import JobConfig
 
 
@@ -299,9 +299,9 @@ def test_what_was_put_off_until_the_end_is_begun_in_the_session_it_was_called_in
     """A finalizer's call, say, that the background thread has not come to."""
     zray.init(num_cpus=1)
     assert zray.get(double.remote(1)) == 2
-    runtime, started = current.runtime(), []
+    runtime, started = _global_state.runtime(), []
     monkeypatch.setattr(runtime.deferred, "begin", lambda: None)
-    monkeypatch.setattr(current, "_start_node", lambda *given: started.append(given))
+    monkeypatch.setattr(_global_state, "_start_node", lambda *given: started.append(given))
     begun = []
     for call in (partial(double.remote, 2), partial(zray.put, 3)):
         runtime.deferred.add(lambda call=call: begun.append(call()) or begun[-1])

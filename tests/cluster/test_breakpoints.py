@@ -18,7 +18,7 @@ import zray
 from tests.cluster.nodes import COMMAND
 from tests.printed import printed
 from tests.waiting import wait_until
-from zray import current
+from zray import _global_state
 
 pytestmark = pytest.mark.cluster
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.cluster
 def node():
     """Return the directory of a node whose programs have breakpoints."""
     with zray.init("local", num_cpus=2):
-        yield Path(current.runtime().directory)
+        yield Path(_global_state.runtime().directory)
 
 
 def attached(node: Path, typed: str, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -65,10 +65,10 @@ def test_without_a_node_status_says_how_to_start_one(place: Place) -> None:
 
 def test_without_a_node_those_of_programs_are_named(place: Place) -> None:
     program = """
-    import zray, zray.current
+    import zray, zray._global_state
 
     zray.init(num_cpus=1)
-    print(zray.current.runtime().welcome["directory"], flush=True)
+    print(zray._global_state.runtime().welcome["directory"], flush=True)
     input()
     """
     child = place.launch(program, embedded=True)

@@ -112,12 +112,12 @@ def test_a_large_result_made_twice_is_right_and_leaves_no_memory(own_node, tmp_p
         if not os.path.exists(path):
             open(path, "w").close()
             # The result is registered at the node; word of it never leaves this worker.
-            from zray import current
+            from zray import _global_state
             from zray.protocol.ids import owner_of
             from zray.serialization import blob
 
             identity = bytes.fromhex(zray.get_runtime_context().get_task_id())
-            current.runtime().objects.write_result(
+            _global_state.runtime().objects.write_result(
                 blob.encode(array), identity, owner_of(identity), []
             )
             os.kill(os.getpid(), signal.SIGKILL)
@@ -253,10 +253,10 @@ def test_a_killed_zygote_ends_the_node_with_a_reason():
 def test_a_worker_killed_in_the_midst_of_a_put_gives_its_extent_back(own_node):
     @zray.remote(max_retries=0)
     def half_written():
-        from zray import current
+        from zray import _global_state
         from zray.protocol import messages
 
-        current.runtime().request(messages.ALLOCATE, 50_000_000)
+        _global_state.runtime().request(messages.ALLOCATE, 50_000_000)
         os.kill(os.getpid(), signal.SIGKILL)
 
     with pytest.raises(WorkerCrashedError):

@@ -17,7 +17,7 @@ import zray
 from tests.cluster.embedding_program import LOOPS
 from tests.house.sources import ROOT
 from tests.waiting import wait_until
-from zray.current import Context
+from zray._global_state import Context
 from zray.errors import ActorNotFoundError
 
 

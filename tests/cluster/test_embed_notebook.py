@@ -15,7 +15,7 @@ import pytest
 import zray
 from tests.house.sources import ROOT
 from tests.waiting import wait_until
-from zray.current import Context
+from zray._global_state import Context
 from zray.errors import ActorNotFoundError
 
 pytest.importorskip("ipykernel")

@@ -36,7 +36,7 @@ ENDS = {
     "shutdown": "zray.shutdown(); check()",
     "atexit": "",
     "dropped by the node": """
-        zray.current.runtime().lifeline.socket.shutdown(socket.SHUT_WR)
+        zray._global_state.runtime().lifeline.socket.shutdown(socket.SHUT_WR)
         check()
     """,
     "child outlives the session": """
@@ -84,7 +84,7 @@ def _object_bytes(place: Place) -> int:
 def test_a_ref_that_is_listed_twice_gives_two_arrays_in_a_full_store(no_leaks):
     with zray.init(address="local", num_cpus=1, object_store_memory=64 << 20):
         ref = zray.put(np.zeros(100_000))
-        runtime = zray.current.runtime()
+        runtime = zray._global_state.runtime()
         one, two = runtime._get_spilled([ref.key, ref.key], None, writable=False)
         one[0] = 1
         assert two[0] == 0
@@ -94,8 +94,8 @@ def test_extents_are_whole_pages_of_the_system(tmp_path):
     program = f"""
 import mmap, pathlib
 mmap.PAGESIZE = 65536
-from tests.brokers.test_store import Memory
-from zray.client.extents import _in_pages
+from tests.brokers.objects.test_store import Memory
+from zray.client.buffer_pool import _in_pages
 store = Memory(pathlib.Path({str(tmp_path)!r})).store
 sizes = store.allocator.allocate(1).nbytes, store.disk_room.allocate(1).nbytes, _in_pages(1)
 store.close()

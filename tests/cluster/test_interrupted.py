@@ -17,7 +17,7 @@ import pytest
 import zray
 from tests.cluster.interrupting import calling_everywhere, interrupted_at, places_of
 from tests.waiting import wait_until
-from zray import current
+from zray import _global_state
 from zray.util import kv
 
 pytestmark = [
@@ -70,7 +70,7 @@ def share_middle(echo: Any) -> list[Any]:
 
 def a_round(echo: Any, *, waits_for_weights: bool) -> Any:
     """Have some tasks divided among leased workers, as if they were known to be short."""
-    tasks = current.runtime().session.tasks
+    tasks = _global_state.runtime().session.tasks
     wait_until(lambda: zray.get(same.remote(0)) == 0 and tasks.leases.held)
     for task_class in tasks.classes:
         task_class.each_us, task_class.may_pipeline = 2000, True
@@ -80,7 +80,7 @@ def a_round(echo: Any, *, waits_for_weights: bool) -> Any:
 
 def a_window() -> Any:
     """Have tasks lie behind each other at leased workers."""
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     wait_until(lambda: zray.get(same.remote(0)) == 0 and runtime.session.tasks.leases.held)
     refs = []
     for number in range(5):
@@ -124,7 +124,7 @@ def works(echo: Any, before: list[Any], made: Any) -> None:
         zray.get([each for each in made if isinstance(each, zray.ObjectRef)], timeout=TIMEOUT_S)
     assert zray.get([same.remote(1), echo.same.remote(2)], timeout=TIMEOUT_S) == [1, 2]
     assert zray.get(same.remote(3), timeout=TIMEOUT_S) == 3
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     with runtime.lock:
         runtime.session.check()
 
@@ -194,7 +194,10 @@ def test_a_finalizer_may_need_store_memory_while_its_thread_talks_to_the_node(ec
         return bytes([number % 251]) * (300_000 + 4096 * number)  # No idle extent has this size.
 
     def finalizer() -> None:
-        if zray.current.runtime().calls.unsent or zray.current.runtime().questions.lock.is_mine:
+        if (
+            zray._global_state.runtime().calls.unsent
+            or zray._global_state.runtime().questions.lock.is_mine
+        ):
             sent.append(send(fresh(len(sent))))
 
     def call() -> Any:
@@ -310,7 +313,7 @@ def test_the_handler_of_a_signal_may_wait_for_zray_while_the_program_waits_too(e
 
     def send() -> None:
         # In the midst of zray's own work the handler would be told that it can't wait.
-        wait_until(current.runtime().io_lock.locked)
+        wait_until(_global_state.runtime().io_lock.locked)
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
 
     before = signal.signal(signal.SIGUSR1, handler)

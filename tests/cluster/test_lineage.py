@@ -15,9 +15,9 @@ import pytest
 
 import zray
 from tests.cluster.nodes import COMMAND
+from zray._global_state import Context
 from zray.cli.lineage import lineage_of
 from zray.cli.lineage_graph import AFTER, BY, TAKES
-from zray.current import Context
 from zray.errors import UserError
 from zray.state import ask
 
@@ -127,7 +127,7 @@ def test_the_command_prints_a_tree_json_or_draws(node: Context, tmp_path: Any) -
     zray.get(made, timeout=20)
 
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-        where = ("--dir", zray.current.runtime().directory)
+        where = ("--dir", zray._global_state.runtime().directory)
         return subprocess.run(
             [*COMMAND, "lineage", *arguments, *where],
             capture_output=True,

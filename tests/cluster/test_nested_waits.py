@@ -66,7 +66,7 @@ def at_sign(sign):
 @zray.remote
 def patiences(counter, signs):
     """Return what was known of each wait: of calls of an actor, then of queued tasks."""
-    runtime, known = zray.current.runtime(), []
+    runtime, known = zray._global_state.runtime(), []
     patience = runtime.patience_s
 
     def noted(queued):
@@ -98,7 +98,7 @@ def test_only_who_waits_for_a_queued_task_lends_its_cpu_at_once(node, tmp_path):
 @zray.remote(num_cpus=0)
 class Caller:
     def patience(self, queued):
-        return zray.current.runtime().patience_s(queued)
+        return zray._global_state.runtime().patience_s(queued)
 
 
 def test_an_actor_without_a_cpu_never_reports_that_it_waits(node):

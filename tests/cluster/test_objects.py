@@ -16,8 +16,8 @@ import zray
 from tests.cluster.observing import ask, give_back, store, wait_for_empty_store
 from tests.cluster.programs import pid
 from tests.waiting import wait_until
-from zray import current
-from zray.launch.observer import Observer
+from zray import _global_state
+from zray.launch.admin_client import Observer
 
 pytestmark = [
     pytest.mark.node(object_store_memory=512 << 20),
@@ -124,7 +124,7 @@ def test_memory_comes_back_when_references_are_dropped():
 def test_memory_comes_back_though_the_driver_does_nothing_more():
     ref = zray.put(np.zeros(2 * MB))
     zray.get(total.remote(ref), timeout=20)  # The node has it now: it is not private any more.
-    observer = Observer(current.runtime().directory)
+    observer = Observer(_global_state.runtime().directory)
     assert observer.ask("objects"), "the object was never shared: this would show nothing"
     del ref
     wait_until(lambda: not observer.ask("objects"))

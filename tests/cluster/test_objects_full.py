@@ -26,7 +26,7 @@ from tests.cluster.observing import (
 )
 from tests.waiting import wait_until
 from zray.errors import ObjectStoreFullError, OutOfDiskError
-from zray.store import memory_file
+from zray.store import memfd
 
 MB = 1 << 20
 pytestmark = pytest.mark.node(object_store_memory=64 * MB)
@@ -286,7 +286,7 @@ def test_a_store_works_where_dev_shm_has_64_megabytes():
 def test_no_memory_for_new_pages_is_an_error_and_the_extent_is_committed_by_the_next(
     own_node, monkeypatch
 ):
-    real = memory_file.commit
+    real = memfd.commit
     refused = []
 
     def refuse_once(fd, offset, nbytes):

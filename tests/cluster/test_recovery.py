@@ -16,7 +16,7 @@ from numpy.random import rand
 import zray
 from tests.cluster.observing import ask, keep_printed
 from tests.waiting import wait_until
-from zray import current
+from zray import _global_state
 from zray.errors import ActorDiedError, OptionError, ReplayError, WorkerCrashedError
 
 
@@ -260,7 +260,7 @@ def test_a_call_that_kills_three_lives_in_a_row_is_named(node):
 def test_a_journal_ends_with_its_actor(node):
     log = Log.remote()
     zray.get(log.add.remote("me", 1), timeout=20)
-    journal = Path(current.runtime().directory, f"{log._actor_id.hex()}.journal")
+    journal = Path(_global_state.runtime().directory, f"{log._actor_id.hex()}.journal")
     assert journal.exists()
     zray.kill(log)
     wait_until(lambda: not journal.exists())
@@ -386,7 +386,7 @@ def test_a_damaged_journal_is_no_state_to_go_on_from(node):
     log = Log.remote()
     pid = pid_of(log)
     zray.get([log.add.remote("me", number) for number in range(10)], timeout=20)
-    path = Path(current.runtime().directory, f"{log._actor_id.hex()}.journal")
+    path = Path(_global_state.runtime().directory, f"{log._actor_id.hex()}.journal")
     content = path.read_bytes()
     path.write_bytes(content.replace(b"me", b"ME"))
     os.kill(pid, signal.SIGKILL)

@@ -12,7 +12,7 @@ import pytest
 
 import zray
 from tests.waiting import wait_until
-from zray.store import past
+from zray.store import journal_reader
 from zray.store.journal import Journal
 
 pytestmark = pytest.mark.node(num_cpus=3)
@@ -170,7 +170,7 @@ def count_known(_log):
     """Return how many makers an actor knows, in its worker."""
     import gc
 
-    from zray.actors.known_calls import KnownCalls
+    from zray.actors.replay.dedup_table import KnownCalls
 
     return next(len(each.makers) for each in gc.get_objects() if type(each) is KnownCalls)
 
@@ -249,8 +249,16 @@ def die_writing(_log, kind, *, is_written, path):
 
 
 POINTS = [
-    *(("replay", past.CALLS), ("replay", past.CANCELLED), ("replay", past.CHECKPOINT)),
-    *(("replay", past.KNOWN), ("state", past.CHECKPOINT), ("state", past.KNOWN)),
+    *(
+        ("replay", journal_reader.CALLS),
+        ("replay", journal_reader.CANCELLED),
+        ("replay", journal_reader.CHECKPOINT),
+    ),
+    *(
+        ("replay", journal_reader.KNOWN),
+        ("state", journal_reader.CHECKPOINT),
+        ("state", journal_reader.KNOWN),
+    ),
 ]
 
 
@@ -269,7 +277,7 @@ def test_wherever_a_journal_breaks_off_no_call_runs_twice(
 
 
 @pytest.mark.parametrize("is_written", [False, True])
-@pytest.mark.parametrize("kind", [past.CALLS, past.CHECKPOINT])
+@pytest.mark.parametrize("kind", [journal_reader.CALLS, journal_reader.CHECKPOINT])
 def test_wherever_the_journal_of_a_caller_breaks_off_no_call_runs_twice(
     node, tmp_path, kind, is_written
 ):

@@ -16,7 +16,7 @@ import pytest
 import zray
 from tests.cluster import test_crash_points as crash_points
 from tests.waiting import wait_until
-from zray import current
+from zray import _global_state
 from zray.errors import ActorDiedError, OptionError, ReplayError
 
 pytestmark = pytest.mark.node(num_cpus=1)  # So many workers would share the actors.
@@ -105,7 +105,7 @@ def test_the_end_of_one_is_nothing_to_the_others(node):
     with pytest.raises(ActorDiedError, match="exit_actor"):
         zray.get(leaves.leave.remote(), timeout=20)
     assert zray.get([stays.add.remote(), stays.pid.remote()], timeout=20) == [0, pid]
-    journals = Path(current.runtime().directory)
+    journals = Path(_global_state.runtime().directory)
     wait_until(lambda: len(list(journals.glob("*.journal"))) == 1)
     wait_until(lambda: zray.get(stays.__ray_call__.remote(count_open), timeout=20) == 1)
 
@@ -156,7 +156,7 @@ def open_few(_log, count):
     """Have its worker keep so few journals open."""
     import gc
 
-    from zray.actors.floor import Floor
+    from zray.actors.replay.context_switch import Floor
 
     floor = next(each for each in gc.get_objects() if type(each) is Floor)
     floor._open_max, former = count, floor._open_max

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 import zray
-from zray import current
+from zray import _global_state
 from zray.actor import ActorHandle
-from zray.actors.unfinished import Unfinished
+from zray.actors.replay.pending_refs import Unfinished
 from zray.actors.values import Values
 from zray.cli import replay
 from zray.protocol import arguments, outcome
@@ -81,9 +81,9 @@ class RecordedValues(Values):
 def runtime(node):
     """Return a driver whose node has the functions and classes of the recorded program."""
     for identity, code in FIXTURE["code"].items():
-        current.runtime().put_code(identity, code)
-    current.runtime().flush()
-    return current.runtime()
+        _global_state.runtime().put_code(identity, code)
+    _global_state.runtime().flush()
+    return _global_state.runtime()
 
 
 def comparable(value):

@@ -20,8 +20,8 @@ import zray
 from tests.cluster.nodes import Place
 from tests.cluster.serving import NAMESPACE, Program
 from tests.waiting import wait_until
-from zray import current, errors
-from zray.current import Context
+from zray import _global_state, errors
+from zray._global_state import Context
 from zray.util import state
 
 SERVE = "embedded.serve('prices', Prices()) and None"
@@ -30,7 +30,7 @@ SERVE = "embedded.serve('prices', Prices()) and None"
 @pytest.fixture
 def program(node: Context) -> Iterator[Program]:
     """Start a program that serves "prices"."""
-    made = Program(current.runtime().directory)
+    made = Program(_global_state.runtime().directory)
     assert made.do(SERVE) == "None"
     yield made
     made.close()
@@ -98,7 +98,7 @@ def test_a_served_actor_ends_with_its_program_and_callers_hear_so(
         with pytest.raises(errors.ActorDiedError, match=reason) as raised:
             got(ref)
         assert "worker" not in str(raised.value)
-    again = Program(current.runtime().directory)
+    again = Program(_global_state.runtime().directory)
     try:
         assert again.do(SERVE) == "None", "its name is free"
         found = zray.get_actor("prices", namespace=NAMESPACE)
@@ -187,7 +187,7 @@ def test_what_takes_data_only_unpickles_nothing(program: Program, tmp_path: Path
     opened = tmp_path / "opened"
     with pytest.raises(errors.SerializationError, match="only data can be sent here"):
         prices.quote.remote(Opened(opened))
-    runtime, sent = current.runtime(), pickle.dumps((Opened(opened),))
+    runtime, sent = _global_state.runtime(), pickle.dumps((Opened(opened),))
     retries = prices.quote.options(retry_exceptions=[KeyError])._call_name
     for name, arguments in (("quote", sent), (retries, sent), ("__ray_call__", sent)):
         number = runtime._send_call(prices._route, name, 1, arguments, None, None, 0)
@@ -199,7 +199,7 @@ def test_what_takes_data_only_unpickles_nothing(program: Program, tmp_path: Path
 def test_nobody_runs_code_of_his_own_in_a_program_or_calls_what_it_hides(prices: Any) -> None:
     with pytest.raises(errors.SecurityError, match="__ray_call__"):
         got(prices.__ray_call__.remote(lambda value: value.table))
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     for name in ("_hidden", "__init__", "table"):
         number = runtime._send_call(prices._route, name, 1, pickle.dumps(()), None, None, 0)
         with pytest.raises(errors.SecurityError, match=name):

@@ -60,7 +60,7 @@ def test_an_actor_whose_name_the_tables_do_not_take_is_refused_and_not_waited_fo
 
 
 def test_a_request_that_nobody_measured_is_refused_before_it_is_sent() -> None:
-    runtime = zray.current.runtime()
+    runtime = zray._global_state.runtime()
     with pytest.raises(zray.exceptions.LocalProtocolError, match="INSPECT has"):
         runtime.request(messages.INSPECT, "x" * CHANNEL_MESSAGE_BYTES_MAX, {})
     assert zray.get(task.remote(), timeout=20) == 1

@@ -22,7 +22,7 @@ import pytest
 import zray
 from tests.cluster.observing import ask, wait_for_empty_store
 from tests.waiting import wait_until
-from zray.current import Context
+from zray._global_state import Context
 
 TASK_S = 0.005
 LONG_TASK_S = 0.1

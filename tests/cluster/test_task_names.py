@@ -17,8 +17,8 @@ import pytest
 import zray
 from tests.cluster.programs import double, wait_for
 from tests.waiting import wait_until
-from zray import current, errors
-from zray.actors.instance import METHODS_KEPT_MAX
+from zray import _global_state, errors
+from zray.actors.methods.instance import METHODS_KEPT_MAX
 from zray.cli.lineage import lineage_of
 from zray.state import ask
 from zray.util import state
@@ -52,7 +52,7 @@ waits = with_names(wait_for.__wrapped__)
 
 
 def test_thousands_of_names_make_one_class() -> None:
-    classes = current.runtime().session.tasks.classes
+    classes = _global_state.runtime().session.tasks.classes
     before = len(classes)
     found = zray.get([told.options(name=f"task {i}").remote(i) for i in range(3000)])
     assert found == [(f"task {i}", (i,), {}) for i in range(3000)]

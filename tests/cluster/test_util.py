@@ -15,7 +15,7 @@ import pytest
 import zray
 from tests.cluster.programs import PAUSE_S
 from tests.waiting import wait_until
-from zray.current import runtime
+from zray._global_state import runtime
 from zray.util import ActorPool, as_completed, map_unordered
 from zray.util.queue import Empty, Full, Queue
 

@@ -17,7 +17,7 @@ import pytest
 import zray
 from tests.cluster.interrupting import calling_everywhere
 from tests.cluster.observing import store
-from zray import current
+from zray import _global_state
 from zray.protocol.limits import INLINE_BYTES_MAX, SLAB_PART_BYTES_MAX, SLAB_PART_BYTES_MIN
 
 pytestmark = [
@@ -239,7 +239,7 @@ def test_each_return_of_a_generator_is_a_snapshot_at_its_yield():
 def test_a_deferred_call_takes_its_arguments_at_once_and_keeps_its_place():
     log, numbers, batch, refs = Log.remote(), itertools.count(), [], []
     zray.get(log.read.remote())
-    deferred = current.runtime().deferred
+    deferred = _global_state.runtime().deferred
     was_deferred = []
 
     def handler():
@@ -282,7 +282,7 @@ def _rebuild(padding, inside):
 
 
 def _is_inside():
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     return runtime.lock._is_owned() or runtime.io_lock._is_owned()
 
 

@@ -11,7 +11,7 @@ import zray
 from tests.cluster.programs import double, echo, wait_for
 from tests.waiting import wait_until
 from zray.client.connection import Client
-from zray.client.runtime import Runtime
+from zray.client.core_worker import Runtime
 
 pytestmark = pytest.mark.usefixtures("node")
 COUNT = 500

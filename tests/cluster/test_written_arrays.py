@@ -1,7 +1,7 @@
 """Arrays that were got or given are written to: in place, by pandas, in an actor, in a map.
 
 What    One rule for all sizes: it works, and nobody else sees it.
-Never   asks where an array lies: tests/zray/store/test_readers.py does.
+Never   asks where an array lies: tests/zray/store/test_views.py does.
 """
 
 import numpy as np
@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 import zray
-from tests.cluster.test_tasks_end import note, tries
+from tests.cluster.test_task_failures import note, tries
 
 pytestmark = [
     pytest.mark.node(object_store_memory=512 << 20),

@@ -141,7 +141,7 @@ def test_a_pod_has_no_more_rights_than_it_needs(pod):
 
 def test_variables_that_kubernetes_makes_of_service_names_are_no_settings(pod, node):
     assert pod["enableServiceLinks"] is False
-    from zray.launch.configuration import SETTINGS
+    from zray.launch.config import SETTINGS
 
     names = [each["name"] for each in node["env"] if each["name"].startswith("ZRAY_")]
     assert names

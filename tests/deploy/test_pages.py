@@ -12,7 +12,7 @@ import re
 import pytest
 
 from tests.house.sources import ROOT, python_files
-from zray.protocol import link_messages
+from zray.protocol import peer_messages
 from zray.protocol.messages import MESSAGES
 
 EXPLANATION = ROOT / "docs" / "explanation"
@@ -68,8 +68,8 @@ def test_every_bound_that_the_threat_model_names_is_in_the_code():
 
 def test_every_message_that_the_map_names_is_in_the_tables_and_it_names_those_of_links():
     text = text_of("cluster.md")
-    own = {name for name in vars(link_messages) if name.isupper() and name[0] != "_"}
-    own = {name for name in own if type(getattr(link_messages, name)) is int}
+    own = {name for name in vars(peer_messages) if name.isupper() and name[0] != "_"}
+    own = {name for name in own if type(getattr(peer_messages, name)) is int}
     links = own - {row.name for row in MESSAGES}
     known = own | {row.name for row in MESSAGES}
     # Constants are quoted, messages are not.

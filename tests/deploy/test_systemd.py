@@ -16,7 +16,7 @@ import pytest
 
 from tests.deploy.fakes import DEPLOY, check_command_line
 from tests.house.sources import ROOT
-from zray.launch.configuration import SETTINGS, resolve
+from zray.launch.config import SETTINGS, resolve
 
 FOLDER = DEPLOY / "systemd"
 UNITS = ("zray-head.service", "zray-node.service")

@@ -48,7 +48,7 @@ CALLS = {
 descriptors but open and accept; send and receive: of sockets; watch: what an epoll is made and told
 by; wait: epoll_wait and poll; map: of files, for without memory of its own Python can't even tell
 that a thread has not started. (libzmq ends its process where accept() finds none left, so a node
-keeps some in reserve: zray/net/descriptors.py.) A call that the C library makes for itself is none.
+keeps some in reserve: zray/net/fds.py.) A call that the C library makes for itself is none.
 """
 
 ALWAYS = 1 << 60

@@ -15,9 +15,9 @@ from itertools import count
 
 import pytest
 
-from tests.brokers.gcs.test_voter_processes import WAIT_S, Place, Places, places
+from tests.brokers.gcs.test_raft_processes import WAIT_S, Place, Places, places
 from tests.faults.injection import Faults
-from zray.brokers.disk.environment import LOG_FOLDER
+from zray.brokers.storage.lmdb_env import LOG_FOLDER
 
 __all__ = ["places"]
 

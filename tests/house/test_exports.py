@@ -6,8 +6,8 @@ Never   measures in this process: its modules are loaded already.
 
 from __future__ import annotations
 
-import importlib
 import json
+import pickle
 import re
 import subprocess
 import sys
@@ -74,19 +74,16 @@ def test_importing_zray_loads_no_heavy_library():
     assert not heavy, f"import zray loads {heavy}"
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        *("api.get", "api.init", "api.is_initialized", "api.kill", "api.shutdown", "api.wait"),
-        *("actor.ActorClass", "context.exit_actor", "context.get_runtime_context"),
-        *("options.ActorOptions", "options.MethodOptions", "options.TaskOptions"),
-        *("refs.restore", "remote_function.RemoteFunction", "serialization.reducers._rebuild_code"),
-    ],
-)
-def test_what_stored_code_refers_to_stays_where_it_was(name: str):
-    """Functions and classes are kept for longer than a release, with the names of what they use."""
-    module, _dot, member = name.rpartition(".")
-    assert callable(getattr(importlib.import_module(f"zray.{module}"), member))
+def test_every_name_that_a_stored_pickle_can_contain_still_loads():
+    """Journals, lineage logs and backups outlive a release, and name what their values use."""
+    problems = []
+    for line in (ROOT / "tests/house/stored_names.txt").read_text().split():
+        module, name = line.split(":")
+        try:
+            pickle.loads(f"c{module}\n{name}\n.".encode())
+        except (ImportError, AttributeError) as error:
+            problems.append(f"{line}: {error}")
+    assert not problems, report(problems)
 
 
 @pytest.mark.parametrize("package", ["brokers", "actors"])

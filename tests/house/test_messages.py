@@ -14,9 +14,9 @@ from unittest.mock import Mock
 import pytest
 
 from tests.house.sources import ROOT, python_files, report
-from zray.protocol import link_messages, messages
-from zray.protocol.link_messages import LINK_MESSAGES
+from zray.protocol import messages, peer_messages
 from zray.protocol.messages import MESSAGES
+from zray.protocol.peer_messages import LINK_MESSAGES
 
 EVERY = (*MESSAGES, *LINK_MESSAGES)
 CHANNELS = {"mailbox", "calls", "lifeline", "zygote", "link"}
@@ -45,7 +45,7 @@ def test_every_row_names_known_roles_and_says_what_the_message_is_for():
 def test_every_kind_is_a_constant_with_the_name_of_its_row():
     problems = [
         f"{row.name} = {row.kind}, the constant says {getattr(module, row.name, None)}"
-        for module, table in ((messages, MESSAGES), (link_messages, LINK_MESSAGES))
+        for module, table in ((messages, MESSAGES), (peer_messages, LINK_MESSAGES))
         for row in table
         if getattr(module, row.name, None) != row.kind
     ]
@@ -84,8 +84,8 @@ def test_every_message_is_used_by_the_code_of_both_its_ends():
 
 
 def test_every_message_of_a_process_to_its_node_has_one_rule():
-    from zray.brokers.calls import call_rules, told_rules
-    from zray.brokers.mailbox import MAIL_RULES
+    from zray.brokers.handlers.process_messages import MAIL_RULES
+    from zray.brokers.handlers.process_rpc import call_rules, told_rules
 
     # What a stream begins with, and what is passed on unread.
     read_before = [messages.HELLO, messages.FORWARD]
@@ -104,10 +104,10 @@ def test_every_message_of_a_link_is_sent_and_has_a_rule():
 
     A message of processes that a node sends on has no row of its own in the table of links.
     """
-    from zray.brokers.link_calls import link_rules, open_rules
+    from zray.brokers.handlers.peer_messages import link_rules, open_rules
 
-    ruled = link_rules(Mock()).keys() | open_rules(Mock()).keys() | {link_messages.RELAY}
-    as_they_are = {*link_messages.AS_CLIENT, *link_messages.AS_HOME}
+    ruled = link_rules(Mock()).keys() | open_rules(Mock()).keys() | {peer_messages.RELAY}
+    as_they_are = {*peer_messages.AS_CLIENT, *peer_messages.AS_HOME}
     kinds = {row.kind for row in LINK_MESSAGES} | as_they_are
     names = {row.kind: row.name for row in EVERY}
     problems = [f"{names[kind]} has no rule" for kind in kinds - ruled]
@@ -115,7 +115,7 @@ def test_every_message_of_a_link_is_sent_and_has_a_rule():
     sent: set[str] = set()
     for source in python_files("brokers"):
         read: list[ast.AST] = list(source.nodes)
-        if source.name == "brokers/link_calls.py":  # Its tables name those that come.
+        if source.name == "brokers/handlers/peer_messages.py":  # Its tables name those that come.
             read = [each for call in read if isinstance(call, ast.Call) for each in call.args]
         sent |= {each.attr for each in read if isinstance(each, ast.Attribute)}
         sent |= {each.id for each in read if isinstance(each, ast.Name)}

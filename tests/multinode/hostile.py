@@ -16,10 +16,10 @@ import psutil
 
 from tests.waiting import wait_until
 from zray.net.curve import ClusterKeys
-from zray.net.link_inbox import LinkInbox
-from zray.net.links import Links, LinkState
-from zray.net.mailbox import new_context
-from zray.protocol import frames, link_messages
+from zray.net.node_sockets import new_context
+from zray.net.peer_dealers import Links, LinkState
+from zray.net.peer_router import LinkInbox
+from zray.protocol import frames, peer_messages
 from zray.protocol.ids import node_id
 
 NODE = b"the node"
@@ -85,9 +85,9 @@ class HostileNode:
 
     def join(self) -> Self:
         """Greet the node, and wait until it has greeted us."""
-        self.send(link_messages.LINK_HELLO, self.greeting())
+        self.send(peer_messages.LINK_HELLO, self.greeting())
         self.until(
-            lambda: any(each[1] == link_messages.LINK_HELLO for each in self.heard), "a greeting"
+            lambda: any(each[1] == peer_messages.LINK_HELLO for each in self.heard), "a greeting"
         )
         return self
 

@@ -11,12 +11,12 @@ from typing import Any
 
 from tests.waiting import wait_until
 from zray.net.curve import ClusterKeys
-from zray.net.link_inbox import LinkInbox
-from zray.net.links import Links, LinkState
-from zray.net.mailbox import new_context
-from zray.protocol import frames, link_messages
-from zray.protocol.envelopes import Reassembly, destination_of, seal
+from zray.net.node_sockets import new_context
+from zray.net.peer_dealers import Links, LinkState
+from zray.net.peer_router import LinkInbox
+from zray.protocol import frames, peer_messages
 from zray.protocol.ids import node_id
+from zray.protocol.relay import Reassembly, destination_of, seal
 from zray.protocol.roles import Role
 
 
@@ -48,7 +48,7 @@ class Member:
         self.received: list[tuple[list[Any], list[bytes]]] = []
         self.states: list[LinkState] = []
         self.links.connect(self.address, address, keys.server_keys())
-        self.say(link_messages.LINK_HELLO, self.hello(claims))
+        self.say(peer_messages.LINK_HELLO, self.hello(claims))
 
     def hello(self, claims: Role | str, **others: Any) -> dict[str, Any]:
         """Return a greeting as a node would send it."""
@@ -80,12 +80,12 @@ class Member:
     def relay(self, destination: bytes, *parts: bytes, source: bytes = b"") -> None:
         """Say something to a process in the name of this member's driver, or of another source."""
         sealed = tuple(seal(destination, source or self.driver, parts))
-        self.say(link_messages.RELAY, payloads=sealed)
+        self.say(peer_messages.RELAY, payloads=sealed)
 
     def told(self) -> list[tuple[bytes, list[Any]]]:
         """Return for whom, and the header, of what processes of the node have said."""
         found = []
-        for _header, sealed in self.heard(link_messages.RELAY):
+        for _header, sealed in self.heard(peer_messages.RELAY):
             for envelope in sealed:
                 message = Reassembly().add(envelope)
                 assert message is not None
@@ -106,7 +106,7 @@ class Member:
 
     def await_welcome(self) -> None:
         """Wait until the node has greeted back."""
-        wait_until(lambda: self.heard(link_messages.LINK_HELLO), what="a greeting")
+        wait_until(lambda: self.heard(peer_messages.LINK_HELLO), what="a greeting")
 
     def await_end(self) -> None:
         """Wait until the node has cut this member off."""

@@ -13,7 +13,7 @@ import numpy as np
 
 import zray
 from tests.waiting import wait_until
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.testing import Cluster, TestNode
 
 MB = 1 << 20

@@ -19,7 +19,7 @@ import pytest
 import zray
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, ClusterError, WorkerCrashedError
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.testing import Cluster, TestNode
 from zray.util.state import why
 

@@ -27,7 +27,7 @@ from tests.multinode.gcs_processes import gcs_pid
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, NameTakenError
 from zray.launch import nodes
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.testing import Cluster, TestNode
 from zray.util import kv, list_named_actors

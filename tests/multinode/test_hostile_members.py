@@ -21,14 +21,14 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 import zray
-from tests.brokers.test_link_validation import HONEST, OTHER, OURS, THEIRS, payloads_of, replaced
+from tests.brokers.peers.test_validation import HONEST, OTHER, OURS, THEIRS, payloads_of, replaced
 from tests.multinode.hostile import HostileNode, Vitals
 from tests.waiting import wait_until
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.net.curve import ClusterKeys, Role
-from zray.protocol import frames, link_messages, messages
-from zray.protocol.envelopes import seal
+from zray.protocol import frames, messages, peer_messages
 from zray.protocol.ids import process_id
+from zray.protocol.relay import seal
 from zray.testing import Cluster, TestNode
 
 MIB = 1 << 20
@@ -154,25 +154,25 @@ def _lies(third: bytes) -> dict[str, tuple[int, list[Any]]]:
     worker = process_id(third, b"\0\0\0\1")
     thing = worker + bytes(8)
     return {
-        "a call in another's name": (link_messages.RELAY, []),
+        "a call in another's name": (peer_messages.RELAY, []),
         "a row of another's load": (
-            link_messages.OFFER,
+            peer_messages.OFFER,
             [[third, 9, 9, {}, {}, {}, 0, 0, 0, 0, "DEAD"]],
         ),
         "the death of another's worker": (
-            link_messages.WORKER_DIED,
+            peer_messages.WORKER_DIED,
             [worker, "I say so", None, False],
         ),
-        "the end of another's job": (link_messages.JOB_ENDED, [worker.hex()]),
+        "the end of another's job": (peer_messages.JOB_ENDED, [worker.hex()]),
         "the state of another's actor": (
             messages.ACTOR_STATE,
             [[[thing, "DEAD", None, None, 9, None]]],
         ),
-        "where another's object is": (link_messages.FOUND, [[[thing, b"\x80", -1, []]]]),
-        "a loan of another's worker": (link_messages.LENT, [1, worker, 1, [], None]),
-        "what another's worker did": (link_messages.FROM_WORKER, [worker, b""]),
-        "keys that are not its to change": (link_messages.ROSTER, [{}]),
-        "another's name": (link_messages.LINK_HELLO, [{}]),
+        "where another's object is": (peer_messages.FOUND, [[[thing, b"\x80", -1, []]]]),
+        "a loan of another's worker": (peer_messages.LENT, [1, worker, 1, [], None]),
+        "what another's worker did": (peer_messages.FROM_WORKER, [worker, b""]),
+        "keys that are not its to change": (peer_messages.ROSTER, [{}]),
+        "another's name": (peer_messages.LINK_HELLO, [{}]),
     }
 
 
@@ -185,10 +185,10 @@ def test_a_member_that_lies_is_dropped_and_shown(
     with HostileNode(member, target.address) as liar:
         liar.join()
         kind, fields = _lies(third)[lie]
-        if kind == link_messages.LINK_HELLO:
+        if kind == peer_messages.LINK_HELLO:
             fields = [liar.greeting(node=third)]
         sealed = seal(process_id(_node_id(target), b"\0\0\0\1"), third, [b"header"])
-        payloads = tuple(sealed) if kind == link_messages.RELAY else ()
+        payloads = tuple(sealed) if kind == peer_messages.RELAY else ()
         liar.send(kind, *fields, payloads=payloads)
         liar.await_cut()
         found = _security(target)
@@ -201,7 +201,7 @@ def test_a_member_that_lies_is_dropped_and_shown(
         # It comes no more under this name.
         liar.states.clear()
         liar.heard.clear()
-        liar.send(link_messages.LINK_HELLO, liar.greeting())
+        liar.send(peer_messages.LINK_HELLO, liar.greeting())
         liar.until(lambda: any("refused" in str(each) for each in liar.heard), "a refusal")
     _assert_all_is_well(besieged)
 
@@ -213,11 +213,11 @@ def test_a_node_that_takes_another_s_name_is_not_heard(
     with HostileNode(member, target.address) as liar:
         liar.links.close()
         liar.own = third
-        from zray.net.links import Links
+        from zray.net.peer_dealers import Links
 
         liar.links = Links(liar.contexts[1], third, member)
         liar.links.connect(b"the node", liar.address)
-        liar.send(link_messages.LINK_HELLO, liar.greeting())
+        liar.send(peer_messages.LINK_HELLO, liar.greeting())
         liar.await_cut()
     assert _security(target)["refused_connections"]["name of another"] > 0
     _assert_all_is_well(besieged)
@@ -252,12 +252,12 @@ def _mutated(draw: st.DrawFn) -> Said:
 
 
 _honest: st.SearchStrategy[Any] = st.sampled_from(
-    [*_kinds, *[link_messages.RELAY, link_messages.TO_WORKER] * 3]
+    [*_kinds, *[peer_messages.RELAY, peer_messages.TO_WORKER] * 3]
 ).map(lambda kind: (kind, HONEST[kind], payloads_of(kind), []))
 """What is obeyed before the first mutated one ends the connection."""
 
 
-_TWICE: list[Said] = [(link_messages.BORROW, HONEST[link_messages.BORROW], 0, [])] * 6
+_TWICE: list[Said] = [(peer_messages.BORROW, HONEST[peer_messages.BORROW], 0, [])] * 6
 """One request made again and again: the second worker for it ended the node."""
 
 
@@ -287,7 +287,7 @@ def test_mutated_frames_of_a_valid_key_stop_nothing(
             for at, flip in flips:
                 header[at % len(header)] ^= flip
             part = payload
-            if kind == link_messages.RELAY:
+            if kind == peer_messages.RELAY:
                 (part,) = seal(worker, process_id(liar.own, b"\0\0\0\1"), [payload])
             liar.send_raw(bytes(header), (part,) * payloads)
         liar.send_raw(b"\xc1")  # No MessagePack at all: all that came before it was read.

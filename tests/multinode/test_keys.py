@@ -16,7 +16,7 @@ from typing import Any
 import zray
 from tests.multinode.commands import printed
 from tests.waiting import wait_until
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.net.curve import ClusterKeys, Role
 from zray.testing import Cluster, TestNode
 

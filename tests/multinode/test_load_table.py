@@ -19,7 +19,7 @@ import zray
 from tests.multinode.gcs_processes import gcs_pid
 from tests.multinode.test_gcs import kill_gcs
 from tests.waiting import wait_until
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.testing import Cluster, TestNode
 
 POLL_S = 0.01

@@ -29,7 +29,7 @@ from tests.cluster.nodes import Place
 from tests.multinode.gcs_processes import gcs_pid
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, ClusterError
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.testing import Cluster, TestNode
 from zray.util import kv
 

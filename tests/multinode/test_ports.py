@@ -22,7 +22,7 @@ from tests.multinode.forwarder import Forwarder, free_port
 from tests.multinode.gcs_processes import gcs_pid
 from tests.multinode.objects import MB, at, ones, total
 from zray.launch import nodes
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.util import kv
 
 START = ("--num-cpus", "1", "--object-store-memory", "100MiB", "--json")

@@ -12,7 +12,7 @@ import pytest
 
 import zray
 from tests.waiting import wait_until
-from zray.brokers.disk.ledger import Ledger
+from zray.brokers.storage.lineage_log import Ledger
 from zray.protocol.packing import unpackb
 from zray.protocol.specs import TaskSpec
 from zray.util import kv, state

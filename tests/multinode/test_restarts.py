@@ -16,10 +16,10 @@ from tests.cluster.nodes import Place
 from tests.multinode.members import Member
 from tests.multinode.test_voters import start
 from tests.waiting import wait_until
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.net.curve import ClusterKeys
 from zray.protocol.ids import node_id
-from zray.protocol.link_messages import LINK_HELLO
+from zray.protocol.peer_messages import LINK_HELLO
 from zray.protocol.roles import Role
 from zray.testing import Cluster
 from zray.util.state import list_actors

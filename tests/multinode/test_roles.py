@@ -21,12 +21,12 @@ import zray
 from tests.house.sources import ROOT
 from tests.multinode.members import Member
 from tests.waiting import wait_until
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.net.curve import ClusterKeys
-from zray.protocol import frames, link_messages, messages
+from zray.protocol import frames, messages, peer_messages
 from zray.protocol.roles import Role
-from zray.serialization.data import encode_data
 from zray.serialization.exceptions import decode_exception
+from zray.serialization.safe_codec import encode_data
 from zray.testing import Cluster
 
 
@@ -118,7 +118,7 @@ import sys
 from unittest.mock import Mock
 import numpy as np
 import zray
-from zray.current import runtime
+from zray._global_state import runtime
 from zray.embedding.serving import serve
 ITS = {"name": "mine", "namespace": None, "data_only": True}
 zray.init(sys.argv[1], keys=sys.argv[2], namespace="shop")
@@ -224,10 +224,10 @@ def test_pickled_arguments_of_a_gateway_are_never_unpickled(
     "lie",
     [
         lambda member: (messages.KILL_ACTOR, b"a" * 16, True),
-        lambda member: (link_messages.CODE, b"f" * 16, b"code", None),
-        lambda member: (link_messages.BORROW, 1, {}, {}, [], False, False, False),
-        lambda member: (link_messages.FOUND, [[b"o" * 16, pickle.dumps(1), 5, []]]),
-        lambda member: (link_messages.JOB_ENDED, (b"x" * 8).hex()),
+        lambda member: (peer_messages.CODE, b"f" * 16, b"code", None),
+        lambda member: (peer_messages.BORROW, 1, {}, {}, [], False, False, False),
+        lambda member: (peer_messages.FOUND, [[b"o" * 16, pickle.dumps(1), 5, []]]),
+        lambda member: (peer_messages.JOB_ENDED, (b"x" * 8).hex()),
     ],
 )
 def test_a_gateway_that_sends_what_is_not_for_it_is_cut_off_for_good(
@@ -244,15 +244,15 @@ def test_a_gateway_that_sends_what_is_not_for_it_is_cut_off_for_good(
     wait_until(lambda: f"{member.identity.hex()} at" in log_of(cluster))
     assert "is shut out: " in log_of(cluster)
     # It may dial again, and is told why nobody answers.
-    before = len(member.heard(link_messages.LINK_HELLO))
+    before = len(member.heard(peer_messages.LINK_HELLO))
 
     def is_back() -> bool:
         member.step()
         return member.links.is_connected(member.address)
 
     wait_until(is_back)
-    member.say(link_messages.LINK_HELLO, member.hello(Role.GATEWAY))
-    told = wait_until(lambda: member.heard(link_messages.LINK_HELLO)[before:])
+    member.say(peer_messages.LINK_HELLO, member.hello(Role.GATEWAY))
+    told = wait_until(lambda: member.heard(peer_messages.LINK_HELLO)[before:])
     assert "refused" in told[0][0][3]
     assert zray.get(actor.count.remote(), timeout=20) >= 0
 
@@ -275,7 +275,7 @@ def test_a_client_that_lends_is_cut_off(
 ) -> None:
     member = join(Role.CLIENT)
     member.await_welcome()
-    member.say(link_messages.STOPPED, member.identity[:4] + b"0001")
+    member.say(peer_messages.STOPPED, member.identity[:4] + b"0001")
     member.await_end()
     assert zray.get(service[1].count.remote(), timeout=20) >= 0
 
@@ -288,7 +288,7 @@ def test_a_role_is_the_keys_and_who_claims_more_is_told_so(
     service: tuple[Cluster, Any], join: Callable[..., Member], key: Role, claims: Role
 ) -> None:
     member = join(key, claims)
-    told = wait_until(lambda: member.heard(link_messages.LINK_HELLO))
+    told = wait_until(lambda: member.heard(peer_messages.LINK_HELLO))
     assert f"its key is that of a {key}" in told[0][0][3]["refused"]
     assert asked(service[0])["nodes"] == 2
 
@@ -310,7 +310,7 @@ def test_a_client_is_no_node_for_others(
     found = set(zray.get([where.options(scheduling_strategy="SPREAD").remote() for _ in range(8)]))
     assert member.identity.hex() not in found
     kinds = {each[0][1] for each in member.received}
-    assert link_messages.BORROW not in kinds, "it was asked to run something"
+    assert peer_messages.BORROW not in kinds, "it was asked to run something"
 
 
 def test_a_client_cannot_take_the_name_of_a_node_that_is_there(

@@ -19,8 +19,8 @@ import zray
 from tests.cluster.serving import NAMESPACE, Prices, Program
 from tests.multinode.test_drain import drain
 from tests.waiting import wait_until
-from zray import current, errors
-from zray.brokers.links.backlogs import BEHIND_BYTES
+from zray import _global_state, errors
+from zray.brokers.peers.backpressure import BEHIND_BYTES
 from zray.testing import Cluster
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -131,7 +131,7 @@ def test_calls_from_other_nodes_wait_with_their_callers_while_an_actor_is_busy(
     assert got(prices.length.remote(b"")) == 0
     busy = prices.wait_for.remote(str(tmp_path / "gate"))
     calls = [prices.length.remote(bytes(SIZE)) for _ in range(BEHIND_BYTES // SIZE + 100)]
-    held = current.runtime().session.actors.behind
+    held = _global_state.runtime().session.actors.behind
     wait_until(lambda: bool(held), 20)
     calls += [prices.length.remote(bytes(SIZE)) for _ in range(100)]
     (tmp_path / "gate").touch()

@@ -10,7 +10,7 @@ import pytest
 import zray
 from tests.waiting import wait_until
 from zray.brokers.gcs.backup import rows_in
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.util import state
 
 DEPLOY = """

@@ -22,7 +22,7 @@ from tests.cluster.nodes import Place
 from tests.multinode.gcs_processes import gcs_pid
 from tests.waiting import wait_until
 from zray.errors import ClusterError
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.util import kv
 
 STEP_S = 0.01

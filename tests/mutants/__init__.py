@@ -5,7 +5,7 @@ What    ``scripts/mutants`` puts one after the other into a copy of the tree, ru
             fault.py     what a fault is
             faults.py    the list, with the faults of the GCS
             recovery.py  those of actors that come back
-            homes.py     those of what goes on when its home is lost
-            voters.py    those of what voters say to each other
+            failover.py     those of what goes on when its home is lost
+            raft.py    those of what voters say to each other
 Never   changes the tree it is called in.
 """

@@ -69,7 +69,7 @@ SUBMISSION = (
     ),
     Fault(
         "encoder: the fast path writes other bytes",
-        "zray/client/runtime.py",
+        "zray/client/core_worker.py",
         "_dumps([args, kwargs] if kwargs else args, 5)",
         "_dumps([args, kwargs], 5)",
         _ENCODER,
@@ -111,14 +111,14 @@ SUBMISSION = (
     ),
     Fault(
         "map: a result is not encoded before the next call",
-        "actors/interrupts.py",
+        "actors/tasks/cancellation.py",
         "append(value if type(value) in PLAIN else encode(value))",
         "append(value)",
-        "tests/actors/test_interrupts.py",
+        "tests/actors/tasks/test_cancellation.py",
     ),
     Fault(
         "map: a computed sequence is read before it is encoded",
-        "zray/client/runtime.py",
+        "zray/client/core_worker.py",
         "if type(items) in (list, tuple, range):",
         "if hasattr(items, '__len__'):",
         "tests/cluster/test_map_sequences.py",
@@ -128,7 +128,7 @@ SUBMISSION = (
         "zray/session/dependency_resolver.py",
         "at_node = not actor and references.is_at_node(key)",
         "at_node = False",
-        "tests/cluster/test_middle_values.py::"
+        "tests/cluster/test_mid_sized_values.py::"
         "test_what_others_know_of_is_not_copied_for_each_task_either",
     ),
     Fault(
@@ -224,14 +224,14 @@ SUBMISSION = (
     ),
     Fault(
         "lease: a cancelled task is requeued",
-        "zray/session/tasks.py",
+        "zray/session/task_submitter.py",
         "        if batch.done.find(1, low, high) >= 0:",
         "        if False:",
         _LEASES,
     ),
     Fault(
         "store: the mapped extents of a disconnected client are reused",
-        "brokers/ends.py",
+        "brokers/handlers/process_death.py",
         "node.store.retain_mapped(identity)",
         "pass",
         "tests/cluster/test_held_arrays.py",

@@ -9,14 +9,14 @@ _TEST = "tests/differential/test_differential.py -k "
 VALUES = (
     Fault(
         "values: the store reuses memory that a disconnected program still maps",
-        "brokers/ends.py",
+        "brokers/handlers/process_death.py",
         "        node.store.retain_mapped(identity)\n",
         "        pass\n",
         _TEST + "after_shutdown",
     ),
     Fault(
         "values: a kept argument is a view of a slab that later calls reuse",
-        "zray/client/objects.py",
+        "zray/client/store_client.py",
         "view = self.segment.readable(offset + begin, nbytes)",
         "view = self.segment.writable(offset + begin, nbytes)",
         _TEST + "kept_arguments",
@@ -30,7 +30,7 @@ VALUES = (
     ),
     Fault(
         "values: a map encodes its results after the function has reused them",
-        "actors/interrupts.py",
+        "actors/tasks/cancellation.py",
         "append(value if type(value) in PLAIN else encode(value))",
         "append(value)",
         _TEST + "map_reused_output",

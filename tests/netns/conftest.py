@@ -26,7 +26,7 @@ from tests.leaks import Snapshot
 from tests.netns.network import Machine, Network, reason_for_none
 from tests.waiting import wait_until
 from zray.errors import ClusterError
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 
 HERE = Path(__file__).parent
 

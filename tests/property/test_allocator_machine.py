@@ -19,7 +19,7 @@ from hypothesis.stateful import (
 )
 
 from zray.brokers.objects.allocator import Allocator, Extent
-from zray.store.memory_file import PAGE_BYTES
+from zray.store.memfd import PAGE_BYTES
 
 CAPACITY_PAGES = 64
 

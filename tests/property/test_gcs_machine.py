@@ -1,8 +1,8 @@
 """The store of the GCS against a model of a few dictionaries: the same answers, whatever is asked.
 
 Transactions, batches, watches, compaction and restarts in any order; the model is what the
-docstrings of zray.brokers.disk.store promise, written as plainly as can be. The tables alone keep
-them, and those behind a log, from which checkpoints take what is new at any moment.
+docstrings of zray.brokers.storage.store promise, written as plainly as can be. The tables alone
+keep them, and those behind a log, from which checkpoints take what is new at any moment.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from hypothesis.stateful import (
     rule,
 )
 
-from zray.brokers.disk.engine import LmdbStore
-from zray.brokers.disk.logged import open_logged
-from zray.brokers.disk.store import Change, Entry
-from zray.brokers.gcs.alone import run
+from zray.brokers.gcs.standalone import run
+from zray.brokers.storage.lmdb_store import LmdbStore
+from zray.brokers.storage.store import Change, Entry
+from zray.brokers.storage.wal_store import open_logged
 from zray.errors import GcsCompactedError
 
 TABLES = ("kv", "names")

@@ -16,13 +16,13 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from zray.brokers.objects import sharing
+from zray.brokers.objects import types
 from zray.brokers.objects.directory import ObjectDirectory
+from zray.interrupts.atomic import at_once
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import object_id
 from zray.session.outbox import Outbox
-from zray.session.references import Key, References
-from zray.signals.steps import at_once
+from zray.session.reference_counter import Key, References
 
 NODE, WORKER = b"the-node", b"a-worker"
 PLAIN, ERROR, LOST = b"\x80plain", b"\x02boom", b"\x02lost"
@@ -122,9 +122,9 @@ class ReferencesMachine(RuleBasedStateMachine):
     def settle(self) -> None:
         commands, self.directory.commands = self.directory.commands, []
         for command in commands:
-            if isinstance(command, sharing.FreeExtent):
+            if isinstance(command, types.FreeExtent):
                 self.extents.remove(command.offset)
-            elif isinstance(command, sharing.Locate):
+            elif isinstance(command, types.Locate):
                 (client,) = (each for each in self.clients if each.process == command.process)
                 assert command.outcome != LOST, "what is held was said to be gone"
                 client.references.found(command.object, command.outcome, 1 << 40)

@@ -14,11 +14,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from zray.brokers.capacity.resources import ResourceSet
 from zray.brokers.processes.outbox import Send, Tell
-from zray.brokers.scheduling import work as scheduling
+from zray.brokers.resources.node_resources import ResourceSet
+from zray.brokers.scheduling import types as scheduling
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.brokers.scheduling.work import Claim, Withdrawn
+from zray.brokers.scheduling.types import Claim, Withdrawn
 from zray.protocol import messages
 
 ONE = 10_000

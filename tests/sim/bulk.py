@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from tests.sim.memory import View
 from tests.sim.network import Way
-from zray.brokers.transfer.bulk import Bulk, _Loop, _Queues
-from zray.brokers.transfer.machine import TICK_S, Transfer
+from zray.brokers.transfer.io_thread import Bulk, _Loop, _Queues
+from zray.brokers.transfer.manager import TICK_S, Transfer
 from zray.protocol.ids import node_of
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class _Wake:
 
 
 class SimBulkLink:
-    """Messages between bulk ports. See zray/net/bulk_link.py."""
+    """Messages between bulk ports. See zray/net/transfer_sockets.py."""
 
     def __init__(self, bulk: SimBulk, own: bytes) -> None:
         self.bulk = bulk

@@ -18,12 +18,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from zray.brokers.capacity.load import NodeLoad
-from zray.brokers.capacity.resources import ResourceSet
-from zray.brokers.gcs.loads import spacing_s
+from zray.brokers.gcs.load_reports import spacing_s
 from zray.brokers.processes.outbox import Send, Tell
+from zray.brokers.resources.load_table import NodeLoad
+from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.brokers.scheduling.work import (
+from zray.brokers.scheduling.types import (
     Borrow,
     Command,
     Fork,
@@ -34,7 +34,7 @@ from zray.brokers.scheduling.work import (
     Run,
     Suspect,
 )
-from zray.protocol import link_messages, messages
+from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_of
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
@@ -261,7 +261,8 @@ class ClusterNode:
     # -- after every event -----------------------------------------------------------------------
 
     def settle(self) -> None:
-        """Perform commands, and what brokers/scheduling/loans.py does after each wake."""
+        """Perform commands, and what brokers/scheduling/spillback_handlers.py does after each
+        wake."""
         scheduler, now = self.scheduler, self.cluster.now
         self.perform()
         if self.cluster.way == BOTTOM_UP and now - self.looked_at >= _LOOK_EVERY_S:
@@ -368,7 +369,7 @@ class ClusterNode:
                     node,
                     lambda other: other.scheduler.lending.given_back(own, process, spent=spent),
                 )
-            case Send(node, link_messages.WANTED_BACK, (process, if_idle)):
+            case Send(node, peer_messages.WANTED_BACK, (process, if_idle)):
                 self.send(
                     node,
                     lambda other: other.scheduler.borrowing.want_back(process, if_idle=if_idle),

@@ -13,8 +13,8 @@ import random
 from collections.abc import Iterable, Sequence
 from itertools import chain
 
-from zray.brokers.disk.memory import MemoryStore
-from zray.brokers.disk.store import Change, Reader, Row
+from zray.brokers.storage.memory_store import MemoryStore
+from zray.brokers.storage.store import Change, Reader, Row
 from zray.errors import GcsUnavailableError
 
 SECTOR_BYTES = 64
@@ -47,7 +47,7 @@ class Fuse:
 
 
 class SimFolder:
-    """The files of a log; see zray.brokers.disk.log.Folder.
+    """The files of a log; see zray.brokers.storage.wal.Folder.
 
     Args:
         rng: says what a loss of power leaves.

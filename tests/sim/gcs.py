@@ -20,12 +20,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tests.sim.disk import Fuse, PowerCut, SimFolder, SimTables
-from zray.brokers.disk.log import FileLog
-from zray.brokers.disk.logged import LoggedStore
 from zray.brokers.gcs.permissions import Permissions
-from zray.brokers.gcs.relayed import Peers
+from zray.brokers.gcs.proxied_clients import Peers
+from zray.brokers.gcs.raft_node import Voter
 from zray.brokers.gcs.server import GcsServer
-from zray.brokers.gcs.voter import Voter
+from zray.brokers.storage.wal import FileLog
+from zray.brokers.storage.wal_store import LoggedStore
 from zray.errors import GcsUnavailableError
 from zray.protocol.packing import packb
 
@@ -230,7 +230,7 @@ class SimGcs(GcsServer):
 
 
 class SimGcsPeer:
-    """The head's way to the GCS. See zray/net/gcs_link.py."""
+    """The head's way to the GCS. See zray/net/gcs_stream.py."""
 
     def __init__(self, node: SimNode, gcs: SimGcs) -> None:
         self.node = node
@@ -335,7 +335,7 @@ class SimGcsProcess:
 
 
 class SimProber:
-    """Looks whether a port is listened to. See zray/net/probe.py."""
+    """Looks whether a port is listened to. See zray/net/tcp_probe.py."""
 
     def __init__(self, world: NodesWorld, wake: Callable[[], object]) -> None:
         self.world = world

@@ -2,7 +2,7 @@
 
 What    Makes actors that are to come back as they were, here and on other nodes, and has them
         called by itself and by tasks, which run again and say the same. Each answer is where the
-        row of its call lies (ledger.py).
+        row of its call lies (reply_oracle.py).
 Never   accepts an error but of an actor whose journal is lost with a node.
 """
 
@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 from tests.sim.driver import Held
 from tests.sim.journaled import add_reply, call_rows
+from tests.sim.nested_driver import may_be_lost
 from tests.sim.nodes_driver import NodesDriver
-from tests.sim.outliving import may_be_lost
 from tests.sim.process import Program, SimError, SimRef
 from tests.sim.runtime import SimHandle
 from tests.sim.scripts import want
@@ -32,7 +32,8 @@ FIRST_SCRIPT = 7_000_000
 
 
 class _Inbox(deque[Envelope]):
-    """Reads what processes have sent before what the node says, as zray/net/edges.py does.
+    """Reads what processes have sent before what the node says, as zray/net/direct_transport.py
+    does.
 
     Other programs read as it comes, which is harder on them: their tasks run again although a
     result is here.

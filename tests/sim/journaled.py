@@ -2,7 +2,8 @@
 
 What    SimWorkplace gives ActorRunner, Recovery and RepeatableCalls a simulated process, and their
         journals are files. Their methods only add a row and say where it lies, so that no call
-        waits half way. A worker may be killed at each step that one of them takes (points.py).
+        waits half way. A worker may be killed at each step that one of them takes
+        (crash_points.py).
 Never   does what a journal, a replay or an answer does: those are what is under test.
 """
 
@@ -21,24 +22,25 @@ from unittest.mock import patch
 
 from tests.sim.process import ProcessExitError, Program, SimError, SimRef
 from tests.sim.values import pack, unpack, user_error
-from zray.actors import context, recovery
-from zray.actors.actor_runner import ActorRunner
-from zray.actors.repeatable_calls import RepeatableCalls
-from zray.actors.work import ActorStart
-from zray.actors.workplace import Workplace
-from zray.client.execution import Execution, Place
-from zray.client.runtime import Runtime
+from zray.actors import current_task
+from zray.actors.execution_context import Workplace
+from zray.actors.methods.actor_executor import ActorRunner
+from zray.actors.replay import recovery
+from zray.actors.replay.idempotent_calls import RepeatableCalls
+from zray.actors.work_queue import ActorStart
+from zray.client.core_worker import Runtime
+from zray.client.task_context import Execution, Place
 from zray.protocol import outcome
 from zray.serialization import blob
 from zray.session.routes import ActorCall, ActorRoute
-from zray.store import journal, past
+from zray.store import journal, journal_reader
 
 if TYPE_CHECKING:
     from tests.sim.runtime import SimHandle, SimRuntime
     from tests.sim.worker import SimWorker
     from tests.sim.world import World
 
-_KINDS = {value: name for name, value in vars(past).items() if name.isupper()}
+_KINDS = {value: name for name, value in vars(journal_reader).items() if name.isupper()}
 CUT_BYTES, STEP_BYTES = 16 << 10, 32 << 10
 """Programs are short: with the sizes of the real ones no journal would ever be cut."""
 IDLE_S = 0.1
@@ -120,7 +122,7 @@ class SimJournal(journal.Journal):
         self.cells = cells
 
     def append(self, kind: int, data: bytes) -> int:
-        name = "checkpoint" if kind == past.CHECKPOINT else "publish"
+        name = "checkpoint" if kind == journal_reader.CHECKPOINT else "publish"
         self._writer.reaches(f"{name}: before")
         self._writer.lives_on()
         self._writer.world.tell(f"    {self._writer.name} writes {_KINDS[kind]}, {len(data)} bytes")
@@ -271,12 +273,12 @@ class SimWorkplace(Workplace):
         running = Execution(*worker.current, "task", Place({}, []))
         refs: list[SimRef] = []
         for number in range(1, script["rows"] + 1):
-            context.main = running
+            current_task.main = running
             try:
                 its = (handle.route, "append", 1, (who, number), {}, -1, handle)
                 refs.append(SimRef(worker, self.repeatable.call(*its)))
             finally:
-                context.main = None
+                current_task.main = None
             if script["waits"]:
                 yield from add_reply(worker, handle, (who, number, refs[-1]))
         if not script["waits"]:

@@ -10,8 +10,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from zray.brokers.disk.ledger import pack_blob
-from zray.brokers.records.lineage import Written
+from zray.brokers.lineage.job_logs import Written
+from zray.brokers.storage.lineage_log import pack_blob
 
 
 class SimLedger:

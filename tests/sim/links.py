@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 from tests.sim.network import Network, Way
 from tests.sim.world import DELIVERIES
-from zray.net.link_inbox import Sender
-from zray.net.links import LinkEvent, LinkState
-from zray.protocol.envelopes import Reassembly
+from zray.net.peer_dealers import LinkEvent, LinkState
+from zray.net.peer_router import Sender
+from zray.protocol.relay import Reassembly
 from zray.protocol.roles import Role
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class Link:
 
 
 class SimLinks:
-    """Send-only ways to other nodes, by the peer's name. See zray/net/links.py."""
+    """Send-only ways to other nodes, by the peer's name. See zray/net/peer_dealers.py."""
 
     def __init__(self, node: SimMember) -> None:
         self.node = node
@@ -194,7 +194,7 @@ class _Inbound:
 
 
 class SimLinkInbox:
-    """What other nodes' links send to. See zray/net/link_inbox.py."""
+    """What other nodes' links send to. See zray/net/peer_router.py."""
 
     def __init__(self, node: SimMember, address: str) -> None:
         self.node = node
@@ -291,7 +291,8 @@ class _Quiet:
 
 
 class SimDeliveries:
-    """What a node brings to its processes from those of other nodes. See zray/net/deliveries.py."""
+    """What a node brings to its processes from those of other nodes. See
+    zray/net/relay_sender.py."""
 
     readable = False
 

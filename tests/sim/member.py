@@ -19,18 +19,18 @@ from tests.sim.network import Network
 from tests.sim.node import SimNode
 from tests.sim.world import World
 from zray.brokers.cluster import Cluster
-from zray.brokers.outside import Ways
-from zray.protocol import frames, link_messages, messages
+from zray.brokers.io_ports import Ways
+from zray.protocol import frames, messages, peer_messages
 from zray.protocol.ids import node_of
 
 _STEPS = {
-    link_messages.JOURNAL_PART: "copy",
-    link_messages.JOURNAL_HAS: "kept",
-    link_messages.JOURNAL_GIVEN: "give",
-    link_messages.JOURNAL_OVER: "over",
-    link_messages.ACTOR_KEPT: "leave",
+    peer_messages.JOURNAL_PART: "copy",
+    peer_messages.JOURNAL_HAS: "kept",
+    peer_messages.JOURNAL_GIVEN: "give",
+    peer_messages.JOURNAL_OVER: "over",
+    peer_messages.ACTOR_KEPT: "leave",
 }
-"""What brings journals from node to node: see points.py."""
+"""What brings journals from node to node: see crash_points.py."""
 
 
 class NodesWorld(World):

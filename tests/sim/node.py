@@ -17,18 +17,18 @@ import msgpack
 
 from tests.sim.lineage import SimLedger, SimLineage
 from tests.sim.memory import SimAllocator, SimSegment, SimSpill, SimSpillThread
-from zray.actors.guards import Guards
+from zray.actors.process.lease_fencing import Guards
+from zray.brokers.io_ports import Outside
 from zray.brokers.node import Node
-from zray.brokers.outside import Outside
 from zray.brokers.processes.loop import Loop
-from zray.brokers.records.metrics import Metrics
-from zray.brokers.records.tallies import Failures, Functions
-from zray.host.detect import NodeResources
+from zray.brokers.telemetry.metrics import Metrics
+from zray.brokers.telemetry.task_stats import Failures, Functions
+from zray.host.resources import NodeResources
 from zray.net.tokens import SECRET_BYTES
+from zray.protocol.at_most_once import NotedTasks
 from zray.protocol.ids import node_id, node_of, process_id
-from zray.protocol.noted_tasks import NotedTasks
-from zray.store.begun_calls import Begun
-from zray.store.ended_tasks import noted_tasks
+from zray.store.at_most_once import noted_tasks
+from zray.store.started_calls import Begun
 
 if TYPE_CHECKING:
     from tests.sim.world import Envelope, World

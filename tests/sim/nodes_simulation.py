@@ -15,19 +15,19 @@ import random
 
 from tests.sim.chains import ChainDriver
 from tests.sim.driver import SimDriver
+from tests.sim.failover_driver import HeirDriver
 from tests.sim.faults import Faults
-from tests.sim.heirs import HeirDriver
 from tests.sim.journal_driver import JournalDriver
 from tests.sim.journaled import system
 from tests.sim.member import NodesWorld, SimMember
+from tests.sim.nested_driver import OutlivingDriver
 from tests.sim.nodes_driver import NodesDriver
-from tests.sim.outliving import OutlivingDriver
 from tests.sim.process import STORED_BYTES
 from tests.sim.service import SimService
+from tests.sim.shrinking import Case, smallest, transcript
 from tests.sim.simulation import SimulationFailedError
-from tests.sim.smallest import Case, smallest, transcript
 from tests.sim.worker import SimWorker
-from zray.brokers.groups import table as group_table
+from zray.brokers.placement_groups import table as group_table
 from zray.protocol.ids import node_id, process_id
 
 TIME_MAX_S = 100.0

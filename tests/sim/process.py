@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from tests.sim.losses import LOST_KINDS
 from tests.sim.node import SimPeers
 from tests.sim.values import PLAIN, error_kind, error_outcome, pack, unpack
-from zray.protocol import envelopes, frames, messages, outcome
+from zray.protocol import frames, messages, outcome, relay
 from zray.protocol.ids import ObjectId, object_id
 from zray.protocol.limits import (
     BLOCKED_AFTER_S,
@@ -29,9 +29,9 @@ from zray.protocol.limits import (
 )
 from zray.protocol.purposes import Purpose
 from zray.serialization.exceptions import decode_exception
-from zray.session.references import Key
+from zray.session.reference_counter import Key
 from zray.session.session import Session
-from zray.store.begun_calls import Begun
+from zray.store.started_calls import Begun
 
 if TYPE_CHECKING:
     from tests.sim.world import Envelope, World
@@ -178,7 +178,7 @@ class SimProcess:
 
     def _forward(self, peer: bytes, parts: list[bytes]) -> None:
         self.world.tell_message(f"{self.name} -> {self.world.name(peer)}", parts[0])
-        for envelope in envelopes.seal(peer, self.identity, parts):
+        for envelope in relay.seal(peer, self.identity, parts):
             self.forwarded.append(frames.pack(messages.FORWARD, envelope))
 
     def submitted(self) -> None:

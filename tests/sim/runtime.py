@@ -1,4 +1,4 @@
-"""What simulated user code can do: the rules of zray/client/runtime.py without pickles.
+"""What simulated user code can do: the rules of zray/client/core_worker.py without pickles.
 
 What    Submitting tasks and maps, creating and calling actors, generators, cancelling.
 Never   decides anything the session should decide.
@@ -28,9 +28,9 @@ from zray.protocol.ids import object_id, return_number, task_number_of
 from zray.protocol.specs import TaskSpec
 from zray.session.batches import MODE_CALLS, MODE_MAP, TaskBatch, TaskClass
 from zray.session.dependency_resolver import RefArgs
-from zray.session.references import Key
+from zray.session.generators import Stream
+from zray.session.reference_counter import Key
 from zray.session.routes import ActorCall, ActorRoute
-from zray.session.streams import Stream
 
 MAP_CHUNK = 8
 

@@ -15,7 +15,7 @@ from tests.sim.gateway import SimGateway
 from tests.sim.node import NODE, SimNode
 from tests.sim.process import STORED_BYTES, SimProcess
 from tests.sim.service import SimService
-from tests.sim.sharing import SharingDriver
+from tests.sim.shared_argument_driver import SharingDriver
 from tests.sim.worker import SimWorker
 from tests.sim.world import World
 from zray.protocol.ids import process_id

@@ -12,11 +12,11 @@ import random
 
 import pytest
 
+from tests.sim.crash_points import OF_NODES, OF_WORKERS
 from tests.sim.journal_driver import JournalDriver
 from tests.sim.journaled import system
 from tests.sim.nodes_simulation import READY_S, NodesSimulation
-from tests.sim.points import OF_NODES, OF_WORKERS
-from tests.sim.smallest import Case
+from tests.sim.shrinking import Case
 from zray.protocol.ids import process_id
 
 pytestmark = pytest.mark.sim

@@ -23,18 +23,18 @@ from typing import Any
 from unittest import mock
 
 from tests.sim.disk import Fuse, PowerCut, SimFolder, SimTables
-from tests.sim.ended_lives import SLICE_ROWS, look_at_ended_lives, register_some
+from tests.sim.named_actors import SLICE_ROWS, look_at_ended_lives, register_some
 from tests.sim.registers import Registers
-from zray.brokers.disk import logged
-from zray.brokers.disk.entries import VOTERS
-from zray.brokers.disk.log import FileLog
-from zray.brokers.disk.logged import LoggedStore, changes_of
-from zray.brokers.disk.store import Change
-from zray.brokers.gcs import ends
+from zray.brokers.gcs import apply_deaths
 from zray.brokers.gcs.commands import Command
+from zray.brokers.gcs.raft_node import Voter
 from zray.brokers.gcs.records import NodeRecord
-from zray.brokers.gcs.voter import Voter
 from zray.brokers.gcs_client.session import GcsSession
+from zray.brokers.raft.log import VOTERS
+from zray.brokers.storage import wal_store
+from zray.brokers.storage.store import Change
+from zray.brokers.storage.wal import FileLog
+from zray.brokers.storage.wal_store import LoggedStore, changes_of
 from zray.errors import GcsError, GcsUnavailableError
 
 _LOG_FILE_BYTES = 20_000
@@ -602,9 +602,9 @@ def run_world(world: VotersWorld, seed: int) -> VotersWorld:
     """Run a world with the limits of the simulation; a failure gets its story as a note."""
     try:
         with (
-            mock.patch.object(ends, "SLICE_ROWS", SLICE_ROWS),
-            mock.patch.object(logged, "RECALLED", _RECALLED),
-            mock.patch("zray.brokers.gcs.voter.GONE_S", _GONE_S),
+            mock.patch.object(apply_deaths, "SLICE_ROWS", SLICE_ROWS),
+            mock.patch.object(wal_store, "RECALLED", _RECALLED),
+            mock.patch("zray.brokers.gcs.raft_node.GONE_S", _GONE_S),
             mock.patch("zray.brokers.gcs_client.session.BEAT_S", _BEAT_S),
         ):
             world.run()

@@ -1,4 +1,4 @@
-"""A simulated worker: the rules of actors/host.py and its runners around symbolic scripts.
+"""A simulated worker: the rules of actors/worker_loop.py and its runners around symbolic scripts.
 
 What    Uses the real WorkQueue and Outbound; what a task or method does is a script (see
         tests/sim/scripts.py): sleep, submit others, get, return values, references, stored
@@ -23,17 +23,17 @@ from tests.sim.process import STORED_BYTES, ProcessExitError, Program, SimError,
 from tests.sim.runtime import SimHandle, SimRuntime
 from tests.sim.scripts import Scripts
 from tests.sim.values import pack, unpack, user_error
-from zray.actors.lives import Lives
-from zray.actors.outbound import Outbound
-from zray.actors.work import ActorCall, ActorEnd, ActorStart, TaskClass, TaskRange, WorkQueue
-from zray.client.runtime import STREAMING, Runtime
+from zray.actors.methods.incarnations import Lives
+from zray.actors.result_batcher import Outbound
+from zray.actors.work_queue import ActorCall, ActorEnd, ActorStart, TaskClass, TaskRange, WorkQueue
+from zray.client.core_worker import STREAMING, Runtime
 from zray.protocol import frames, messages, outcome
 from zray.protocol.arguments import unpack_record
 from zray.protocol.ids import node_of, object_id, return_number, task_number_of
 from zray.protocol.limits import LEASED_TASK_US
 from zray.protocol.purposes import Purpose
 from zray.session.batches import MODE_MAP
-from zray.store.ended_tasks import AREA_BYTES, TaskNotes
+from zray.store.at_most_once import AREA_BYTES, TaskNotes
 
 SLOW_SHARE, SLOWNESS = 0.2, 20
 """So many of the workers take so many times as long as others for what may run twice."""

@@ -15,10 +15,10 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from tests.sim.ledger import Ledger
-from tests.sim.points import Points
-from tests.sim.witness import Witness
-from zray.protocol import frames, link_messages, messages
+from tests.sim.crash_points import Points
+from tests.sim.placement_oracle import Witness
+from tests.sim.reply_oracle import Ledger
+from zray.protocol import frames, messages, peer_messages
 from zray.protocol.ids import node_of
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 STORY_LINES = 6000
 DELIVERIES = b"deliveries"
 """The way of what a node brings to its processes from those of other nodes."""
-_NAMES = {row.kind: row.name for row in link_messages.LINK_MESSAGES} | messages.NAMES
+_NAMES = {row.kind: row.name for row in peer_messages.LINK_MESSAGES} | messages.NAMES
 
 
 Line = tuple[float, str, bytes | None]

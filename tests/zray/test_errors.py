@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from zray import errors, exceptions
+from zray._exception_fields import user_traceback
 from zray.errors import TaskError, ZrayError
-from zray.exception_fields import user_traceback
 
 # In order of definition, so that a parent comes before its children.
 ALL: list[type[ZrayError]] = [

@@ -11,7 +11,7 @@ import pickle
 
 import pytest
 
-from zray.records import define, frozen
+from zray._records import define, frozen
 
 
 @define

@@ -4,24 +4,24 @@ What    One file says what can be typed; the others do it, each imported when it
 Never   is imported by what runs tasks: typer and its colours are for people at a terminal.
 
     commands.py          what can be typed, its help, and its exit codes
-    failures.py          what it says when one fails, and the exit code
+    exit_codes.py          what it says when one fails, and the exit code
     options.py           what several of them take
-    help_pages.py        how --help looks
+    help_format.py        how --help looks
     nodes.py             start, stop, run
-    joining.py           what a node among others needs: keys, an address, how the next one joins
+    join.py           what a node among others needs: keys, an address, how the next one joins
     listing.py           rows of the state API as a table
-    page.py              the page in a browser (zray/page)
+    dashboard.py              the page in a browser (zray/dashboard)
     status.py  why.py  logs.py  bench.py  drain.py  keys.py  gateway.py  replay.py  debug.py
     gcs.py               which nodes share the cluster's tables
-    gcs_tables.py        these tables as a file, and a new cluster of what is left of an old one
+    backup.py        these tables as a file, and a new cluster of what is left of an old one
     new_cluster.py       what a cluster begins with that has the tables of another one
     launch.py            the commands of these names
     lineage.py           asks how an object came to be
     lineage_graph.py     puts the answers together; lineage_text.py and lineage_svg.py show it
     doctor.py            what `doctor` checks: this machine
     doctor_network.py    beyond it: ports, keys, other nodes
-    doctor_verdicts.py   what it makes of what it has found
-    leftovers.py         what dead nodes have left, which it may remove
+    doctor_checks.py   what it makes of what it has found
+    cleanup.py         what dead nodes have left, which it may remove
 """
 
 from zray.cli.commands import main as main

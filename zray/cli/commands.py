@@ -14,9 +14,9 @@ import typer
 
 from zray import errors
 from zray.cli import nodes
-from zray.cli.failures import guarded
+from zray.cli.exit_codes import guarded
 from zray.cli.gcs import app as gcs_app
-from zray.cli.help_pages import Command
+from zray.cli.help_format import Command
 from zray.cli.keys import app as keys_app
 from zray.cli.options import (
     Address,
@@ -39,7 +39,7 @@ from zray.cli.options import (
     Restore,
     Voter,
 )
-from zray.protocol.state_classes import CLASSES
+from zray.protocol.state_schema import CLASSES
 
 EXIT_CODES = {
     0: "done",
@@ -249,10 +249,10 @@ def page(
 
     It prints the address, and runs until SIGTERM or Ctrl-C. While nobody looks it asks nothing.
     """
-    from zray.cli import page
+    from zray.cli import dashboard
 
     options = {"host": host, "port": port, "certificate": certificate, "key": key, "opens": opens}
-    raise typer.Exit(page.page(nodes.running(directory), options))
+    raise typer.Exit(dashboard.page(nodes.running(directory), options))
 
 
 @app.command(
@@ -433,9 +433,9 @@ def keygen(
     Whoever has the folder can join the cluster and run code on its nodes: its files are readable
     by you alone, and must stay so where you copy them.
     """
-    from zray.cli import joining
+    from zray.cli import join as join_options
 
-    raise typer.Exit(joining.keygen(directory, as_json=as_json))
+    raise typer.Exit(join_options.keygen(directory, as_json=as_json))
 
 
 @app.command(

@@ -1,7 +1,7 @@
 """What `zray-node debug` does.
 
 What    Connects this terminal to a task or actor that has called breakpoint() on this machine.
-Never   debugs itself: the debugger runs where the program runs (actors/debugger.py).
+Never   debugs itself: the debugger runs where the program runs (actors/telemetry/debugger.py).
 """
 
 from __future__ import annotations

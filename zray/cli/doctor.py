@@ -2,7 +2,7 @@
 
 What    One function a check, each of which yields findings: what was found, and what to do where
         it is not as it should be. Ports, keys and other nodes are looked at in doctor_network.py.
-Never   changes anything, but for --clean, which is leftovers.py.
+Never   changes anything, but for --clean, which is cleanup.py.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from typing import Any
 
 from zray import errors
 from zray._syscalls import MFD_CLOEXEC, memfd_create
+from zray.cli.cleanup import is_leftover, node_directories, remove_leftovers
+from zray.cli.doctor_checks import FAILURE, OK, WARNING, Finding
 from zray.cli.doctor_network import network_findings
-from zray.cli.doctor_verdicts import FAILURE, OK, WARNING, Finding
-from zray.cli.leftovers import is_leftover, node_directories, remove_leftovers
 from zray.cli.status import size
-from zray.host import detect, node_directory
-from zray.launch import configuration, node_address
+from zray.host import node_directory, resources
+from zray.launch import config, node_address
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
 _PACKAGES = {
@@ -226,8 +226,8 @@ def _processes() -> Iterator[Finding]:
 
 
 def _memory() -> Iterator[Finding]:
-    nbytes = detect.detect_memory_bytes()
-    found = f"{size(nbytes)} for this cgroup, {detect.detect_cpus()} CPUs"
+    nbytes = resources.detect_memory_bytes()
+    found = f"{size(nbytes)} for this cgroup, {resources.detect_cpus()} CPUs"
     if nbytes < _MEMORY_BYTES_MIN:
         yield Finding(
             "memory",
@@ -308,7 +308,7 @@ def _folder() -> Iterator[Finding]:
 
 def _settings() -> Iterator[Finding]:
     try:
-        settings = configuration.resolve({})
+        settings = config.resolve({})
     except errors.OptionError as error:
         yield Finding("settings", FAILURE, str(error), "correct it")
         return

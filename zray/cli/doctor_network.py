@@ -2,7 +2,7 @@
 
 What    Gathers the facts of the ports and the keys that a node of this configuration would have,
         of the node that it is to join, and of the cluster of the node that runs here; what they
-        mean is said in zray/cli/doctor_verdicts.py.
+        mean is said in zray/cli/doctor_checks.py.
 Never   joins anything, changes a file, or waits long for who does not answer.
 """
 
@@ -14,7 +14,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.cli.doctor_verdicts import (
+from zray.cli.cleanup import node_directories
+from zray.cli.doctor_checks import (
     FAILURE,
     OK,
     Finding,
@@ -29,11 +30,10 @@ from zray.cli.doctor_verdicts import (
     judge_nodes,
     judge_ports,
 )
-from zray.cli.leftovers import node_directories
 from zray.host import node_directory
-from zray.launch import configuration
-from zray.launch.observer import Observer
-from zray.launch.places import NO_KEYS
+from zray.launch import config
+from zray.launch.admin_client import Observer
+from zray.launch.discovery import NO_KEYS
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys, Role
@@ -59,7 +59,7 @@ def network_findings(given: Mapping[str, Any], directory: str | None) -> Iterato
             advice = "see its node.log; `zray-node stop --force` ends a node that hangs"
             yield Finding("node", FAILURE, str(error), advice)
     try:
-        settings = configuration.resolve(given, called="zray-node doctor").cluster()
+        settings = config.resolve(given, called="zray-node doctor").cluster()
     except errors.OptionError:
         return  # The check of the settings says so.
     running = None if status is None else status["cluster"]
@@ -139,8 +139,8 @@ def _join_facts(
 
 def _troubles(addresses: Sequence[str], keys: ClusterKeys | None) -> dict[str, str]:
     """Return which ports do not let us in, with the key that gives most rights."""
+    from zray.net.connectivity_check import troubles
     from zray.net.curve import Role
-    from zray.net.trial import troubles
 
     role = Role.NODE if keys is None or Role.NODE in keys.roles else keys.roles[0]
     try:
@@ -151,7 +151,7 @@ def _troubles(addresses: Sequence[str], keys: ClusterKeys | None) -> dict[str, s
 
 def _port_facts(name: str, host: str, settings: Mapping[str, Any]) -> PortFacts:
     from zray.net.addresses import advertised
-    from zray.net.trial import binding_trouble, echo_trouble
+    from zray.net.connectivity_check import binding_trouble, echo_trouble
 
     number = int(settings.get(name) or 0)
     holder = _holders().get(number, "") if number else ""

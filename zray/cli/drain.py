@@ -12,7 +12,7 @@ import time
 from typing import Any
 
 from zray import errors
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 
 _POLL_S = 0.1
 _GRACE_S = 5.0

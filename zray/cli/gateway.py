@@ -37,9 +37,9 @@ def gateway(
     if address is not None:
         cluster["keys"] = keys
     from zray.gateway.process import GatewayProcess, serve_until_signal
-    from zray.launch.places import NO_KEYS
-    from zray.net.client_port import is_open
+    from zray.launch.discovery import NO_KEYS
     from zray.net.curve import ClusterKeys
+    from zray.net.gateway_router import is_open
 
     members = None
     if keys != NO_KEYS and (allowed or not is_open(bind)):  # Who may do what has to say who it is.

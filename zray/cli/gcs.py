@@ -14,16 +14,16 @@ from typing import Annotated, Any
 import typer
 
 from zray import errors
-from zray.cli import gcs_tables, nodes
+from zray.cli import backup, nodes
 from zray.cli.options import Dir, Json
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 
 app = typer.Typer(
     name="gcs",
     help="Show the nodes that share the cluster's tables, add one, take one out, or have it lead.",
 )
 
-for _command in (gcs_tables.backup, gcs_tables.recover):
+for _command in (backup.backup, backup.recover):
     app.command()(_command)
 
 Which = Annotated[

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zray import errors
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.protocol.ids import PROCESS_ID_BYTES, node_of, owner_of
 
 from .lineage_graph import Lineage, Notes

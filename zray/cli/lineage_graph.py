@@ -13,12 +13,12 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from zray._records import define
 from zray.errors import RemoteProtocolError
 from zray.protocol.arguments import UNKNOWN_ITEM, references_in_batch
 from zray.protocol.ids import node_of, number_of, object_id, owner_of, task_of
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import unpackb
-from zray.records import define
 
 STEPS_MAX = 200
 TAKES_MAX = 20
@@ -60,7 +60,7 @@ class Notes:
         """Notes that were never kept, or can't be read."""
 
     def read(self, rows: Iterable[Any]) -> None:
-        """Take in rows as brokers/questions/lineage_rows.py gives them."""
+        """Take in rows as brokers/state_api/lineage_rows.py gives them."""
         for kind, client, *rest in rows:
             if kind == "class":
                 self.names[client, rest[0]] = rest[1]
@@ -74,7 +74,7 @@ class Notes:
                 self._read_origins(client, rest[0])
 
     def _read_origins(self, client: bytes, packed: bytes) -> None:
-        """Take in notes as the client has packed them (zray/client/origins.py)."""
+        """Take in notes as the client has packed them (zray/client/lineage_reporter.py)."""
         try:
             for first, *rest in unpackb(packed, strict_map_key=False):
                 if isinstance(first, bytes):

@@ -12,7 +12,7 @@ import time
 from typing import Any
 
 from zray import errors
-from zray.records import frozen
+from zray._records import frozen
 from zray.util import state
 
 _TEXT_MAX = 100

@@ -13,7 +13,7 @@ import time
 from typing import BinaryIO
 
 from zray.host import node_directory
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 
 _BLOCK_BYTES = 64 * 1024
 _POLL_S = 0.1

@@ -1,6 +1,6 @@
 """The tables that a new cluster begins with, made by the process that opens such tables.
 
-What    do() runs brokers/gcs/anew.py, which prints what it has found.
+What    do() runs brokers/gcs/restore.py, which prints what it has found.
 Never   opens the tables itself: that takes the code of a node.
 """
 
@@ -31,7 +31,7 @@ def do(what: str, directory: str, *more: str) -> dict[str, Any]:
         GcsError: it is refused for another reason.
     """
     tables = os.path.join(os.path.abspath(directory), _TABLES)
-    command = [sys.executable, "-P", "-m", "zray.brokers.gcs.anew", what, tables, *more]
+    command = [sys.executable, "-P", "-m", "zray.brokers.gcs.restore", what, tables, *more]
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
     said: dict[str, Any] = json.loads(done.stdout.splitlines()[-1]) if done.stdout else {}
     if done.returncode:

@@ -20,11 +20,11 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from zray import errors
-from zray.cli import joining, new_cluster
-from zray.cli.leftovers import node_directories
+from zray.cli import join, new_cluster
+from zray.cli.cleanup import node_directories
 from zray.host import node_directory
 from zray.host.node_release import other_release
-from zray.launch import configuration, node_address, places
+from zray.launch import config, discovery, node_address
 from zray.protocol.limits import SHUTDOWN_GRACE_S
 from zray.protocol.units import MEMORY, STORE
 
@@ -48,7 +48,7 @@ def chosen(directory: str | None) -> str:
     """
     if directory is not None:
         return os.path.abspath(directory)
-    address = configuration.resolve({}).values.get("address")
+    address = config.resolve({}).values.get("address")
     if isinstance(address, str) and address not in ("auto", "local"):
         return _chosen_by(address)
     return node_address.remembered() or node_directory.default_directory()
@@ -58,7 +58,7 @@ def _chosen_by(address: str) -> str:
     joins = node_address.cluster_of(address)
     if joins is None:
         return os.path.abspath(address)
-    found = places.member_here(joins)
+    found = discovery.member_here(joins)
     if found is None:
         raise NoNodeError(
             f"no node of the cluster at {address} runs on this machine: ask on a machine that has"
@@ -118,7 +118,7 @@ def start(
         block: stay until it ends.
         as_json: say as JSON how it is reached.
     """
-    found = configuration.resolve(given, called="zray-node start")
+    found = config.resolve(given, called="zray-node start")
     settings, cluster = found.node(), found.cluster()
     if restore is not None and (cluster is None or cluster.get("join")):
         text = "a backup is what a cluster begins with: say --head too, and no --join"
@@ -126,9 +126,9 @@ def start(
     default = node_directory.default_directory()
     if cluster is not None:
         joins = cluster.get("join", [])
-        settings["cluster"] = cluster = joining.node_settings(cluster)
+        settings["cluster"] = cluster = join.node_settings(cluster)
         if joins:
-            default = joining.free_directory(default, joins)
+            default = join.free_directory(default, joins)
     where = node_directory.prepare(directory or default)
     pid = node_directory.holder_pid(where)
     if pid is not None:
@@ -137,7 +137,7 @@ def start(
             f" --dir {where}`, or start another one with --dir"
         )
     if cluster is not None:
-        joining.refuse_second_cluster(where, cluster)
+        join.refuse_second_cluster(where, cluster)
     if restore is not None:
         new_cluster.do("restore", where, os.path.abspath(restore))
     from zray.launch import nodes
@@ -157,7 +157,7 @@ def start(
 
 
 def _announce(where: str, pid: int, *, as_json: bool) -> None:
-    from zray.launch.observer import Observer
+    from zray.launch.admin_client import Observer
 
     with Observer(where) as observer:
         found = observer.ask("status")
@@ -170,8 +170,8 @@ def _announce(where: str, pid: int, *, as_json: bool) -> None:
             address, keys = cluster["address"], cluster["keys"]
             report["address"] = address.removeprefix("tcp://")
             report["nodes"] = cluster["nodes"]
-            report["join"] = joining.join_command(address, keys)
-            report["driver"] = joining.driver_address(address)
+            report["join"] = join.join_command(address, keys)
+            report["driver"] = join.driver_address(address)
         print(json.dumps(report), flush=True)
         return
     counted = ((name, amount) for name, amount in total.items() if name not in (MEMORY, STORE))
@@ -186,9 +186,9 @@ def _announce(where: str, pid: int, *, as_json: bool) -> None:
     ]
     if cluster is not None:
         lines[1:1] = [f"It is one of {cluster['nodes']} of a cluster."] * (cluster["nodes"] > 1)
-        elsewhere = joining.driver_address(cluster["address"])
+        elsewhere = join.driver_address(cluster["address"])
         lines.insert(-3, f'  elsewhere      zray.init("{elsewhere}")')
-        lines += ["", joining.invitation(cluster["address"], cluster["keys"])]
+        lines += ["", join.invitation(cluster["address"], cluster["keys"])]
     print("\n".join(lines), flush=True)
 
 
@@ -234,7 +234,7 @@ def _spare_programs(directories: Sequence[str], *, force: bool) -> None:
 
     Scripts stop nodes in their clean-up, whatever is connected: for them it is a line on stderr.
     """
-    from zray.launch.observer import Observer
+    from zray.launch.admin_client import Observer
 
     programs: list[str] = []
     for where in () if force else directories:
@@ -279,7 +279,7 @@ def _end(where: str, *, force: bool) -> tuple[dict[str, Any], str]:
 
 
 def _ask_to_stop(where: str) -> None:
-    from zray.launch.observer import Observer
+    from zray.launch.admin_client import Observer
 
     try:
         with Observer(where) as observer:
@@ -344,7 +344,7 @@ def run(
         raise errors.OptionError(f"there is no script {shlex.quote(program)}", option="program")
     environment = dict(os.environ)
     if keys is not None:
-        environment["ZRAY_KEYS"] = keys if keys == places.NO_KEYS else os.path.abspath(keys)
+        environment["ZRAY_KEYS"] = keys if keys == discovery.NO_KEYS else os.path.abspath(keys)
     if embedded:
         environment["ZRAY_ADDRESS"] = "local"
     elif address is not None:
@@ -352,7 +352,7 @@ def run(
         environment["ZRAY_ADDRESS"] = address
     elif directory is not None:
         environment["ZRAY_ADDRESS"] = running(directory)
-    elif "address" not in configuration.resolve({}).values:
+    elif "address" not in config.resolve({}).values:
         environment["ZRAY_ADDRESS"] = next(iter(node_address.living()), "local")
     command = [sys.executable, *(["-m"] if module else []), program, *arguments]
     sys.stdout.flush()

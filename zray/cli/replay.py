@@ -19,9 +19,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from zray import errors
+from zray._records import define
 from zray.cli import nodes
 from zray.protocol.packing import packb, unpackb
-from zray.records import define
 
 if TYPE_CHECKING:
     from zray.store.journal import Record
@@ -47,7 +47,7 @@ def replay(actor: str, directory: str | None, asked: Asked) -> int:
     if os.path.isfile(actor):
         return _replay_file(actor, asked)
     import zray
-    from zray import current
+    from zray import _global_state
     from zray.serialization import functions
     from zray.store.journal import read_journal
 
@@ -55,7 +55,7 @@ def replay(actor: str, directory: str | None, asked: Asked) -> int:
     path, identity = _journal_of(actor, running)
     records = list(read_journal(path, whole=True))
     with zray.init(running, log_to_driver=False):
-        runtime = current.runtime()
+        runtime = _global_state.runtime()
         if asked.export is not None:
             return _export(identity, records, runtime.fetch_code, asked.export)
         from zray.actors.values import Values
@@ -66,7 +66,7 @@ def replay(actor: str, directory: str | None, asked: Asked) -> int:
 
 def _journal_of(actor: str, directory: str) -> tuple[str, str]:
     """Return the path of an actor's journal, and its id."""
-    from zray.launch.observer import Observer
+    from zray.launch.admin_client import Observer
 
     with Observer(directory) as observer:
         rows = observer.ask("actors")
@@ -117,7 +117,7 @@ def _export(
     fetch: Callable[[bytes], bytes],
     path: str,
 ) -> int:
-    from zray.store.past import Past
+    from zray.store.journal_reader import Past
 
     code = fetch(Past(records[:1]).class_id)
     with open(path, "wb") as file:
@@ -145,7 +145,7 @@ def _replay_file(path: str, asked: Asked) -> int:
 
 
 def _step(records: Iterable[Any], values: Any, load: Callable[[bytes], type], asked: Asked) -> int:
-    from zray.actors.stepping import Steps
+    from zray.actors.replay.stepper import Steps
 
     def run(
         number: int, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]

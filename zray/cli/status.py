@@ -11,7 +11,7 @@ import json
 import time
 from typing import TYPE_CHECKING, Any
 
-from zray.launch.observer import Observer
+from zray.launch.admin_client import Observer
 from zray.protocol.labels import NODE_ID_LABEL
 from zray.protocol.units import MEMORY, STORE
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import json
 
-from zray.launch.observer import Observer
-from zray.why import Why
+from zray.launch.admin_client import Observer
+from zray.util.explanations import Why
 
 
 def why(directory: str, identity: str, *, as_json: bool) -> int:

@@ -17,10 +17,10 @@ from zray.protocol.limits import INLINE_BYTES_MAX, SLAB_PART_BYTES_MIN
 from zray.refs import ObjectRef
 from zray.serialization import arrays, blob
 from zray.serialization.blob import PLAIN
-from zray.serialization.sending import INBAND_BUFFER_BYTES_MAX
+from zray.serialization.pickler import INBAND_BUFFER_BYTES_MAX
 
 if TYPE_CHECKING:
-    from zray.client.gets import Gets
+    from zray.client.get import Gets
     from zray.session.dependency_resolver import RefArgs
 
 _new = tuple.__new__

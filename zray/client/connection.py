@@ -19,29 +19,29 @@ from functools import partial
 from typing import Any
 
 from zray import errors
-from zray.client.background import Background
-from zray.client.cycles import Cycles
+from zray.client.cyclic_gc import Cycles
 from zray.client.ends import or_nothing
 from zray.client.inbox_loop import InboxLoop
-from zray.client.objects import Objects
-from zray.client.questions import Question, Questions
-from zray.client.sending import Sender
-from zray.client.turns import Turns
+from zray.client.io_thread import Background
+from zray.client.leader_follower import Turns
+from zray.client.rpc import Question, Questions
+from zray.client.sender import Sender
+from zray.client.store_client import Objects
 from zray.host import node_directory
-from zray.net import channel
-from zray.net.calls import Calls
-from zray.net.edges import Edges
+from zray.interrupts.reentrancy import REENTRANT, is_within_another_call
+from zray.net import unix_stream
+from zray.net.direct_transport import Edges
 from zray.net.endpoints import ipc_endpoint
-from zray.net.shortages import patiently, start_thread
-from zray.net.wake import Wake
+from zray.net.retry import patiently, start_thread
+from zray.net.rpc_stream import Calls
+from zray.net.wakeup_fd import Wake
 from zray.net.zmtp import Message
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import JOB_VARIABLE, task_number_of
 from zray.protocol.limits import BLOCKED_AFTER_S, LEASED_IN_CLUSTER_US, WORKER_START_TIMEOUT_S
 from zray.serialization.exceptions import encode_exception
-from zray.session.references import Key
+from zray.session.reference_counter import Key
 from zray.session.session import Session
-from zray.signals.interruptions import REENTRANT, is_within_another_call
 from zray.store.client_locks import lock_as_client
 
 _log = logging.getLogger("zray")
@@ -131,7 +131,7 @@ class Client(Sender):
         patience_s = self._patience_s
         edges = partial(Edges, endpoint, self.process, on_stuck=self.wake.set)
         self.inbox = self.peers = patiently(edges, patience_s)
-        connect = partial(channel.connect, os.path.join(self.directory, "node.sock"))
+        connect = partial(unix_stream.connect, os.path.join(self.directory, "node.sock"))
         self.lifeline = patiently(connect, patience_s)
         hello = {"endpoint": endpoint, **details}
         self.lifeline.send(frames.pack(messages.HELLO, self.process, self.role, self.pid, hello))

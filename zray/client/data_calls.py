@@ -13,7 +13,7 @@ from zray import errors
 from zray.protocol.limits import GATEWAY_CALL_BYTES_MAX
 from zray.protocol.packing import unpackb
 from zray.refs import ObjectRef
-from zray.serialization.data import encode_data
+from zray.serialization.safe_codec import encode_data
 
 
 def data_arguments(method: str | bytes, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:

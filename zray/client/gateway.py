@@ -1,8 +1,9 @@
 """The runtime of a driver with a gateway's key: it calls the actors of a cluster, with data.
 
-What    Calls carry their arguments in a form that no reader unpickles (serialization/data.py), and
-        whatever would ship code, make or end something is refused here, where the program reads
-        why. The nodes of the cluster look again: they do not trust this file.
+What    Calls carry their arguments in a form that no reader unpickles
+        (zray/serialization/safe_codec.py), and whatever would ship code, make or end something is
+        refused here, where the program reads why. The nodes of the cluster look again: they do not
+        trust this file.
 Never   pickles anything that leaves; results come back as the cluster's workers have made them.
 Spec    docs/explanation/threat-model.md, "Roles".
 """
@@ -12,8 +13,8 @@ from __future__ import annotations
 from typing import Any, NoReturn
 
 from zray import errors
+from zray.client.core_worker import Runtime
 from zray.client.data_calls import check_size
-from zray.client.runtime import Runtime
 from zray.protocol import messages
 from zray.protocol.specs import ActorSpec
 from zray.session.routes import ActorRoute

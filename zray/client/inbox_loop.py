@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from zray.records import define
+from zray._records import define
 
 
 def _nothing() -> None:

@@ -21,7 +21,7 @@ from zray.serialization.blob import PLAIN
 from zray.session.batches import MODE_CALLS, MODE_MAP
 
 if TYPE_CHECKING:
-    from zray.client.gets import Gets
+    from zray.client.get import Gets
     from zray.client.slab import Slab
     from zray.session.dependency_resolver import RefArgs
 

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from zray.protocol import messages
 from zray.protocol.limits import EVENTS_LINGER_S, METRIC_ROWS_MAX, METRIC_TEXT_MAX
-from zray.protocol.metric_fields import COUNTER, GAUGE, HISTOGRAM
+from zray.protocol.metrics import COUNTER, GAUGE, HISTOGRAM
 
 Key = tuple[int, str, str, tuple[tuple[str, str], ...], tuple[float, ...]]
 """(kind, name, description, tags, boundaries)."""

@@ -12,7 +12,7 @@ import sys
 import threading
 from typing import Any, TextIO
 
-from zray.protocol.printed import MARK
+from zray.protocol.log_lines import MARK
 
 _CLEAR = "\r\x1b[K"
 

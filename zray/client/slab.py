@@ -20,7 +20,7 @@ from zray.refs import ObjectRef
 from zray.serialization import blob
 
 if TYPE_CHECKING:
-    from zray.client.gets import Gets
+    from zray.client.get import Gets
 
 _STORE_SHARE = 64
 """An open slab cannot be spilled, so it takes at most this fraction of the store."""

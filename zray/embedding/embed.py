@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from zray import current, errors
+from zray import _global_state, errors
 
 from .embedded import Embedded
 
@@ -28,7 +28,7 @@ def embed(address: str | None = None, **options: Any) -> Embedded:
         NodeStartError: none at the address, or it does not come up, or lets this driver in.
         SecurityError: there are no keys, or others can read them.
     """
-    if current.in_worker:
+    if _global_state.in_worker:
         raise errors.OptionError(
             "zray.embed() is for programs that start on their own: a task or an actor uses zray"
             " without it",
@@ -36,9 +36,9 @@ def embed(address: str | None = None, **options: Any) -> Embedded:
         )
     given: dict[str, Any] = {"log_to_driver": False, "errors_to_driver": False, **options}
     given["ignore_reinit_error"] = False  # A session that is there has a thread, or another loop.
-    current.init(address, **given, _has_thread=False)
+    _global_state.init(address, **given, _has_thread=False)
     try:
-        return Embedded(current.runtime())
+        return Embedded(_global_state.runtime())
     except BaseException:
-        current.shutdown()  # There was no descriptor left for it, say.
+        _global_state.shutdown()  # There was no descriptor left for it, say.
         raise

@@ -19,19 +19,19 @@ from collections.abc import Callable
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any
 
-from zray import current, errors
+from zray import _global_state, errors
 from zray.actor import ActorHandle
+from zray.client.core_worker import Runtime
 from zray.client.inbox_loop import InboxLoop
-from zray.client.runtime import Runtime
+from zray.interrupts.locks import OwnLock
 from zray.net.poller import READABLE, new_poller
-from zray.net.timer import Timer
-from zray.signals.locks import OwnLock
+from zray.net.timerfd import Timer
 
 from .callbacks import Callbacks
 from .serving import serve
 
 if TYPE_CHECKING:
-    from zray.actors.service import Service
+    from zray.actors.embedded.service import Service
 
 _TURN_S = 0.001
 """For so long process() works; what it has begun it ends."""
@@ -253,7 +253,7 @@ class Embedded:
                 methods, and the caller is not on an asyncio loop.
         """
         if self._service is None:
-            from zray.actors.service import Service
+            from zray.actors.embedded.service import Service
 
             self._service = Service(self._runtime, self._wake)
         return serve(
@@ -327,8 +327,8 @@ class Embedded:
             return
         if self._service is not None and not runtime.closed:
             self._service.close()
-        if current.runtime_if_ready() is runtime:
-            current.shutdown()
+        if _global_state.runtime_if_ready() is runtime:
+            _global_state.shutdown()
         self._let_go()
 
     def _let_go(self) -> None:

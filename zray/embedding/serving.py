@@ -1,7 +1,7 @@
 """An object of this program as an actor: what of it may be called, and by whom.
 
 What    serve() looks at the object, and has the node make an actor of it whose place is here.
-Never   runs a method: zray/actors/service.py does, in the program's own turns.
+Never   runs a method: zray/actors/embedded/service.py does, in the program's own turns.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.actor import ActorClass, ActorHandle, ClassFacts
-from zray.client.runtime import Runtime
+from zray.client.core_worker import Runtime
 from zray.options.table import ActorOptions
 from zray.protocol.specs import ActorSpec, MethodSpec
 from zray.refs import ObjectRef
 
 if TYPE_CHECKING:
-    from zray.actors.service import Service
+    from zray.actors.embedded.service import Service
 
 _CALLS_AT_A_TIME = 1000
 """Of async methods."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from zray import current
+from zray import _global_state
 from zray.protocol import outcome
 from zray.refs import ObjectRef
 from zray.util.state import list_objects
@@ -33,7 +33,7 @@ def get_object_locations(
     Raises:
         StateMissingError: a node did not answer in time.
     """
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     timeout = None if timeout_ms < 0 else timeout_ms / 1000
     return {ref: _location(runtime, ref, timeout) for ref in obj_refs}
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from zray import current
+from zray import _global_state
 from zray.client.progress import bars, packed
 
 _FLUSH_S = 0.2
@@ -85,7 +85,7 @@ class tqdm:
         self._shown_at = time.monotonic()
         state = {"id": self._id, "name": self._name, "count": self.n, "total": self.total}
         state |= {"unit": self._unit, "closed": self._is_closed}
-        if current.in_worker:
+        if _global_state.in_worker:
             print(packed(state), file=sys.stderr, flush=True)
         else:
             bars.changed(state)

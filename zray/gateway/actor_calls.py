@@ -15,8 +15,8 @@ from typing import Any
 
 from zray import errors
 from zray.actor import ActorMethod, named_handle
-from zray.client.gets import CallsBack
-from zray.client.runtime import Runtime
+from zray.client.core_worker import Runtime
+from zray.client.get import CallsBack
 from zray.protocol.ids import return_number
 from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.remote_function import refs_of

@@ -12,12 +12,12 @@ import signal
 import time
 from typing import Any
 
-from zray import current
+from zray import _global_state
 from zray.embedding.embed import embed
-from zray.net.client_port import ClientPort
 from zray.net.curve import ClusterKeys
+from zray.net.gateway_router import ClientPort
 from zray.net.poller import READABLE, new_poller
-from zray.net.wake import Wake
+from zray.net.wakeup_fd import Wake
 
 from .actor_calls import ActorCalls
 from .calls import Gateway
@@ -68,7 +68,7 @@ class GatewayProcess:
             raise
         self._gateway = Gateway(exports, timeout_s=timeout_s)
         self._calls = ActorCalls(
-            self._gateway, current.runtime(), self._embedded.callbacks, namespace=namespace
+            self._gateway, _global_state.runtime(), self._embedded.callbacks, namespace=namespace
         )
         self._embedded.callbacks.first = self._pass_on
         self._wake = Wake()

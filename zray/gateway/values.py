@@ -3,7 +3,7 @@
 What    Arguments go on as they came, between a few bytes that make them a blob of data. Results
         become MessagePack, and their arrays of numbers buffers beside it. Errors become a map.
 Never   opens arguments; makes a result of what is no data.
-Spec    docs/reference/gateway.md, "Values"; zray/serialization/data.py.
+Spec    docs/reference/gateway.md, "Values"; zray/serialization/safe_codec.py.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import msgpack
 
 from zray.errors import SerializationError, TaskError
 from zray.protocol.limits import GATEWAY_BUFFERS_MAX
-from zray.serialization.data import data_blob
+from zray.serialization.safe_codec import data_blob
 
 Buffer = bytes | memoryview
 

@@ -3,19 +3,19 @@
 What    What it offers, and where a node keeps its files there.
 Never   talks to a node.
 
-    detect.py          CPUs, memory and GPUs, as far as this process may use them
+    resources.py          CPUs, memory and GPUs, as far as this process may use them
     node_directory.py  whose a node's directory is, who runs in it, what the dead have left there
     node_release.py    whether a running node is of an incompatible release
     log_stream.py      timestamped lines in node.log
     node_port.py       at which port other nodes reach the one in a directory
-    node_names.py      names of files as text, and folders that sockets fit into
-    known_voters.py    where a cluster's GCS may be, when a node that somebody names is gone
+    paths.py      names of files as text, and folders that sockets fit into
+    seed_addresses.py    where a cluster's GCS may be, when a node that somebody names is gone
     backup_file.py     a backup of a cluster's tables as one file
-    synced_folder.py   names of files that outlive a loss of power
+    fsync.py   names of files that outlive a loss of power
     text_files.py      text files as editors, Windows and spreadsheets save them
-    node_threads.py    no thread of ours dies alone in a process of a node
-    ignored_files.py   what a folder's owner leaves out, as .gitignore says it
+    thread_excepthook.py    no thread of ours dies alone in a process of a node
+    gitignore.py   what a folder's owner leaves out, as .gitignore says it
     archives.py        folders and modules as one file, and folders again
     requirements.py    pip requirements, rewritten to mean the same on every node
-    freed_memory.py    memory that this process has freed stays with it for the next use
+    malloc_tuning.py    memory that this process has freed stays with it for the next use
 """

@@ -20,7 +20,7 @@ from urllib.parse import quote, unquote_to_bytes
 from zray.errors import RuntimeEnvSetupError
 from zray.protocol.limits import ENVIRONMENT_FILES_BYTES_MAX
 
-from .ignored_files import Ignored
+from .gitignore import Ignored
 
 _NEVER_SENT = (".git", ".venv", "venv", "__pycache__")
 _KEEPS_ALL = "RAY_RUNTIME_ENV_IGNORE_GITIGNORE"

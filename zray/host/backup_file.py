@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Self
 
 from zray.errors import GcsError
-from zray.host.synced_folder import sync_folder
+from zray.host.fsync import sync_folder
 
 VERSION = 1
 _HEAD = struct.Struct("<10sH")

@@ -15,8 +15,8 @@ import tempfile
 from typing import Any
 
 from zray import errors
-from zray.host.node_names import LONGEST_SOCKET_BYTES, fits_sockets, is_text, temporary_folders
-from zray.host.synced_folder import make_folder
+from zray.host.fsync import make_folder
+from zray.host.paths import LONGEST_SOCKET_BYTES, fits_sockets, is_text, temporary_folders
 from zray.protocol.ids import NODE_PREFIX_BYTES, guest_id
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 

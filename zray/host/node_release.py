@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from zray import errors
 from zray.protocol.limits import PROTOCOL_VERSION
-from zray.protocol.release import release_name
+from zray.protocol.version import release_name
 
 from .node_directory import holder_pid, report
 

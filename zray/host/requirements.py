@@ -2,7 +2,7 @@
 
 What    Requirements reads requirements files by pip's rules. It inlines `-r` files, collects `-c`
         files, and renames local wheels, projects and `--find-links` directories to paths that each
-        node creates inside the virtual environment (actors/packages.py).
+        node creates inside the virtual environment (actors/runtime_env/pip_environments.py).
 Never   resolves or installs a package, or downloads a URL.
 """
 

@@ -16,8 +16,8 @@ from typing import Any
 
 from zray import errors
 from zray.host import node_directory
-from zray.launch.configuration import SETTINGS
-from zray.options.checks import WrongValueError
+from zray.launch.config import SETTINGS
+from zray.options.validators import WrongValueError
 
 of_this_process: list[str] = []
 """Nodes that address "auto" means here, and in no other program of this user."""

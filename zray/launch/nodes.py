@@ -20,8 +20,8 @@ from typing import Any
 
 from zray import errors
 from zray.host.node_directory import holder_pid
-from zray.host.node_names import fits_sockets, is_text, shown, temporary_folders
-from zray.launch.surroundings import open_standard_streams, refusals_told, require_gil
+from zray.host.paths import fits_sockets, is_text, shown, temporary_folders
+from zray.launch.preflight import open_standard_streams, refusals_told, require_gil
 from zray.net.poller import is_readable
 from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, NODE_START_TIMEOUT_S
 
@@ -102,7 +102,7 @@ def launch_node(
 
     Args:
         directory: its own, private.
-        settings: those of a node, see configuration.py. ``embedded`` makes it end, and remove its
+        settings: those of a node, see config.py. ``embedded`` makes it end, and remove its
             directory, with its first driver; ``parent``, a pid, with the process that started it;
             without either the node stays. ``cluster`` is of a node among others: host, port,
             bulk_port, advertise, bulk_advertise, keys (a folder; without it only this machine's),
@@ -207,7 +207,7 @@ def _wait_ready(descriptor: int, process: subprocess.Popen[bytes], log_path: str
 
 
 def _wait_joined(directory: str, cluster: dict[str, Any]) -> None:
-    from zray.launch.observer import Observer  # An embedded node starts without it.
+    from zray.launch.admin_client import Observer  # An embedded node starts without it.
 
     deadline = time.monotonic() + NODE_JOIN_TIMEOUT_S
     is_driver = cluster.get("role", "node") != "node"

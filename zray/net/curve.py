@@ -1,6 +1,6 @@
 """CURVE keys: who is a member of the cluster, on disk and at the door.
 
-What    ClusterKeys: a folder with a member's own pairs and the list of all keys (roster.py), which
+What    ClusterKeys: a folder with a member's own pairs and the list of all keys (acl.py), which
         changes while nodes run. The ZAP handler that libzmq asks for every handshake: the newest
         list answers. A key has a role: node, client (a driver: may ship code), gateway (may call,
         may not ship code).
@@ -25,7 +25,7 @@ from zray.protocol.roles import LINKED as LINKED
 from zray.protocol.roles import Role as Role
 
 from . import key_files
-from .roster import KeyState, ListedKey, Roster, check_key, check_name, read_key, read_roster
+from .acl import KeyState, ListedKey, Roster, check_key, check_name, read_key, read_roster
 
 ZAP_DOMAIN = b"zray"
 

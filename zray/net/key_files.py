@@ -16,7 +16,7 @@ from collections.abc import Generator
 from typing import Any
 
 from zray.errors import SecurityError
-from zray.host.synced_folder import sync_folder
+from zray.host.fsync import sync_folder
 
 FILE = "keys.json"
 _FILE_BYTES_MAX = 16 * 1024 * 1024

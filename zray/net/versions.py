@@ -11,7 +11,7 @@ from functools import cache
 
 import zmq
 
-from zray.protocol.release import VERSION
+from zray.protocol.version import VERSION
 
 _PACKAGES = ("cloudpickle", "msgpack", "numpy")
 

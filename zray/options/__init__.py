@@ -4,8 +4,8 @@ What    One table names each option; the records made of it are what .remote() g
 Never   asks a node: what could run nowhere is judged with what the caller hands in.
 
     table.py        every option, and the records of tasks, actors and methods
-    checks.py       what the values may be: a function for each kind of value
-    environment.py  the parts of a runtime_env
+    validators.py       what the values may be: a function for each kind of value
+    runtime_env.py  the parts of a runtime_env
     placement.py    the values of the options that say where
     timeout.py      the one check of every timeout that users give
     feasibility.py  whether any node could ever run what asks for so much

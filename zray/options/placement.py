@@ -1,7 +1,7 @@
 """What the values of the options that say where may be.
 
-What    Checks as in zray/options/checks.py, of strategies and of conditions on nodes' labels; and
-        what of them goes into messages.
+What    Checks as in zray/options/validators.py, of strategies and of conditions on nodes' labels;
+        and what of them goes into messages.
 Never   knows a node.
 """
 
@@ -13,7 +13,7 @@ from typing import Any
 from zray.errors import OptionError
 from zray.protocol.labels import read_selector
 
-from .checks import WrongTypeError, WrongValueError
+from .validators import WrongTypeError, WrongValueError
 
 
 def scheduling_strategy(_name: str, value: Any) -> Any:
@@ -60,7 +60,7 @@ def in_group(group: Any, bundle: int, captures: bool) -> Any:
 def where(strategy: Any, selector: Mapping[str, str] | None) -> list[Any] | None:
     """Return [strategy, node, soft, label selector, group, wishes], None for anywhere.
 
-    The last two are left out where there are none. brokers/capacity/placement.py reads it.
+    The last two are left out where there are none. brokers/resources/node_selection.py reads it.
     """
     if strategy == "DEFAULT" and not selector:
         return None

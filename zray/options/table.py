@@ -22,8 +22,9 @@ from zray.protocol.limits import GENERATOR_BACKLOG_MAX, OPTION_BYTES_MAX
 from zray.protocol.sizes import check_size, size_of
 from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS, to_units
 
-from . import checks, environment, placement
-from .checks import Check, NumReturns, WrongTypeError, WrongValueError
+from . import placement, validators
+from . import runtime_env as env_options
+from .validators import Check, NumReturns, WrongTypeError, WrongValueError
 
 # ------------------------------------------------------------------------------------------ table
 
@@ -52,13 +53,13 @@ class Option:
 
 def _amount_or_auto(name: str, value: Any) -> float | str:
     """An amount, or "auto": as much as its runs use."""
-    return AUTO if isinstance(value, str) and value == AUTO else checks.amount(name, value)
+    return AUTO if isinstance(value, str) and value == AUTO else validators.amount(name, value)
 
 
 def _refused(name: str, why: str, doc: str, **defaults: Any) -> Option:
     """Make the row of an option that changes nothing here, and may only say so: its default."""
     accepted = [value for value in defaults.values() if value is not None][:1]
-    check = checks.only(*accepted, why=why)
+    check = validators.only(*accepted, why=why)
     return Option(name, "not in this release", defaults, check, doc, kept=False)
 
 
@@ -66,7 +67,7 @@ def _only_tunes(name: str, value: Any) -> bool:
     """Take an option of Ray that changes no result, with a warning that it does nothing."""
     if value is not True:
         warnings.warn(f"{name}={value!r} does nothing: events are always kept", stacklevel=7)
-    return checks.boolean(name, value)
+    return validators.boolean(name, value)
 
 
 AUTO = "auto"
@@ -87,7 +88,7 @@ _ROWS = (
         "have used.",
     ),
     Option(
-        "num_gpus", "number >= 0", {"task": 0, "actor": 0}, checks.amount,
+        "num_gpus", "number >= 0", {"task": 0, "actor": 0}, validators.amount,
         "GPUs it holds, whole ones or a share of one; their indices are in CUDA_VISIBLE_DEVICES.",
     ),
     Option(
@@ -97,7 +98,7 @@ _ROWS = (
     ),
     Option(
         "resources", "dict of name to number", {"task": None, "actor": None},
-        checks.custom_resources,
+        validators.custom_resources,
         "Amounts of custom resources, as offered by zray.init or zray-node start.",
     ),
     Option(
@@ -114,11 +115,11 @@ _ROWS = (
     ),
     Option(
         "placement_group_bundle_index", "integer >= -1", {"task": -1, "actor": -1},
-        checks.integer_from(-1), "Bundle of the group to run in; -1 is any that has room.",
+        validators.integer_from(-1), "Bundle of the group to run in; -1 is any that has room.",
     ),
     Option(
         "placement_group_capture_child_tasks", "bool", {"task": False, "actor": False},
-        checks.boolean, "Whether what it submits runs in the group too, unless told otherwise.",
+        validators.boolean, "Whether what it submits runs in the group too, unless told otherwise.",
     ),
     Option(
         "label_selector", "dict of label to condition", {"task": None, "actor": None},
@@ -127,111 +128,113 @@ _ROWS = (
         'or "!exists()".',
     ),
     Option(
-        "runtime_env", "dict", {"task": None, "actor": None}, environment.runtime_env,
+        "runtime_env", "dict", {"task": None, "actor": None}, env_options.runtime_env,
         "What its process has around it: variables, folders, modules, packages.",
     ),
     # What it is called.
     Option(
-        "name", "string", {"task": None, "actor": None, "method": None}, checks.text,
+        "name", "string", {"task": None, "actor": None, "method": None}, validators.text,
         "A task's or method's name in events and errors; the name get_actor finds an actor by.",
     ),
     Option(
-        "namespace", "string", {"actor": None}, checks.text,
+        "namespace", "string", {"actor": None}, validators.text,
         "Where the actor's name is valid; None is the namespace of the session.",
     ),
     Option(
-        "get_if_exists", "bool", {"actor": False}, checks.boolean,
+        "get_if_exists", "bool", {"actor": False}, validators.boolean,
         "Return the actor that has the name already instead of raising NameTakenError.",
     ),
     Option(
         "lifetime", '"detached" or "non_detached"', {"actor": "non_detached"},
-        checks.one_of("detached", "non_detached"),
+        validators.one_of("detached", "non_detached"),
         "A detached actor outlives its driver, with all that it creates, until it is killed.",
     ),
     # What it returns.
     Option(
         "num_returns", 'integer >= 0, "streaming" or "dynamic"', {"task": None, "method": None},
-        checks.num_returns,
+        validators.num_returns,
         "How many refs .remote returns. None is 1, or streaming for a generator. With dynamic the "
         "value of the one ref is those of all items.",
     ),
     Option(
         "_generator_backpressure_num_objects", "integer >= 1",
-        {"task": GENERATOR_BACKLOG_MAX, "method": GENERATOR_BACKLOG_MAX}, checks.integer_from(1),
+        {"task": GENERATOR_BACKLOG_MAX, "method": GENERATOR_BACKLOG_MAX},
+        validators.integer_from(1),
         "Items a generator may run ahead of its consumer before it waits.",
         alias="generator_backlog",
     ),
     # What happens when it fails.
     Option(
-        "max_retries", "integer >= -1", {"task": 3}, checks.integer_from(-1),
+        "max_retries", "integer >= -1", {"task": 3}, validators.integer_from(-1),
         "Times a task is started again after its worker died; -1 is without end.",
     ),
     Option(
         "retry_exceptions", "bool or list of exception classes", {"task": False, "method": False},
-        checks.retry_exceptions,
+        validators.retry_exceptions,
         "Whether an exception of the function is a reason to retry, or which ones are.",
     ),
     Option(
-        "speculate", "bool", {"task": False}, checks.boolean,
+        "speculate", "bool", {"task": False}, validators.boolean,
         "Whether a task that takes four times as long as others of its function runs a second time "
         "where a CPU is idle. What ends first counts: for functions that only compute a value.",
     ),
     Option(
-        "max_calls", "integer >= 0", {"task": None}, checks.integer_from(0),
+        "max_calls", "integer >= 0", {"task": None}, validators.integer_from(0),
         "A worker ends after this many calls of it, to give back what leaked; 0 is never. None is "
         "1 for tasks that hold GPUs, whose memory CUDA keeps until then, and 0 for others.",
     ),
     Option(
         "recovery", '"none", "restart", "replay" or "state"', {"actor": None},
-        checks.one_of("none", "restart", "replay", "state"),
+        validators.one_of("none", "restart", "replay", "state"),
         "What becomes of an actor whose process died: restart runs __init__ again; replay and "
         "state bring it back as it was, by its calls or by its state.",
     ),
     Option(
-        "survives", '"process" or "node"', {"actor": None}, checks.one_of("process", "node"),
+        "survives", '"process" or "node"', {"actor": None}, validators.one_of("process", "node"),
         "What a reply of an actor that comes back as it was outlives: the death of its worker, or "
         "also the loss of the node it lives on. None is process.",
     ),
     Option(
-        "checkpoint_every", "integer >= 1", {"actor": None}, checks.integer_from(1),
+        "checkpoint_every", "integer >= 1", {"actor": None}, validators.integer_from(1),
         "Calls after which an actor that comes back as it was writes down its state. None is when "
         "it is worth while, or with recovery=\"state\" each.",
     ),
     Option(
-        "max_restarts", "integer >= -1", {"actor": None}, checks.integer_from(-1),
+        "max_restarts", "integer >= -1", {"actor": None}, validators.integer_from(-1),
         'Times an actor is restarted; -1 is without end. None is 0, or -1 with recovery="restart".',
     ),
     Option(
-        "max_task_retries", "integer >= -1", {"actor": 0, "method": None}, checks.integer_from(-1),
+        "max_task_retries", "integer >= -1", {"actor": 0, "method": None},
+        validators.integer_from(-1),
         "Times a call is sent again after its actor restarted. A method's None is the actor's.",
     ),
     # How its calls run.
     Option(
-        "writable", "bool", {"task": False, "actor": False}, checks.boolean,
+        "writable", "bool", {"task": False, "actor": False}, validators.boolean,
         "Copy arrays among the arguments at once, also those that were read-only when they were "
         "sent. Else only the pages are copied that are written to.",
     ),
     Option(
-        "max_concurrency", "integer >= 1", {"actor": None}, checks.integer_from(1),
+        "max_concurrency", "integer >= 1", {"actor": None}, validators.integer_from(1),
         "Calls that run at once. None is 1, or 1000 for a class with async methods.",
     ),
     Option(
         "concurrency_groups", "dict of name to integer >= 1", {"actor": None},
-        checks.concurrency_groups,
+        validators.concurrency_groups,
         "Named pools of calls, each with a limit of its own.",
     ),
     Option(
-        "concurrency_group", "string", {"method": None}, checks.text,
+        "concurrency_group", "string", {"method": None}, validators.text,
         "The group of the actor that the method's calls run in.",
     ),
     Option(
         "max_pending_calls", "integer >= 1, or -1", {"actor": -1},
-        checks.integer_from(-1, but_not=0),
+        validators.integer_from(-1, but_not=0),
         "Calls of one caller that may wait before it gets PendingCallsLimitError; -1 is no limit.",
     ),
     Option(
         "isolation", '"process" or "shared"', {"actor": "process"},
-        checks.one_of("process", "shared"),
+        validators.one_of("process", "shared"),
         "A process of its own, or one shared with thousands of other actors.",
     ),
 )  # fmt: skip
@@ -242,7 +245,7 @@ _REFUSED_ROWS = (
     _refused("object_store_memory", "the store is shared", "Bytes of it to keep.", actor=None),
     Option(
         "allow_out_of_order_execution", "True", {"actor": None},
-        checks.only(True, why="sync actors keep the order of calls, others do not"),
+        validators.only(True, why="sync actors keep the order of calls, others do not"),
         "Whether calls may overtake each other: those of a sync actor never do.", kept=False,
     ),
     Option(
@@ -639,7 +642,7 @@ def _checked(option: Option, cls: type[_Options], value: Any) -> Any:
         shown = reprlib.repr(value)
         given = f"{cls.target} option {option.name}={shown}"
         if option.name == "runtime_env":
-            raise environment.refusal(given, wrong) from None
+            raise env_options.refusal(given, wrong) from None
         kind = OptionTypeError if isinstance(wrong, WrongTypeError) else OptionError
         raise kind(f"{given}: {wrong}", option=option.name) from None
     # Its size, whatever it is: a number here is an amount, such as bytes of memory.

@@ -1,24 +1,24 @@
 """The floor of zray: names, numbers and messages that every process shares.
 
 What    ids.py (who and which), messages.py (the table of messages on one node),
-        observer_messages.py (its part for who looks at a node), message_rows.py (what a row has),
-        link_messages.py (between nodes), link_gcs.py (its part for the GCS), link_rows.py (what a
+        observer_messages.py (its part for who looks at a node), schema.py (what a row has),
+        peer_messages.py (between nodes), link_gcs.py (its part for the GCS), link_rows.py (what a
         row has),
-        link_speakers.py (of whom these may speak), envelopes.py (between processes of two nodes),
-        chunks.py (between bulk ports), roles.py (of keys),
+        authorization.py (of whom these may speak), relay.py (between processes of two nodes),
+        transfer_messages.py (between bulk ports), roles.py (of keys),
         frames.py (messages to bytes and back), packing.py (msgpack, typed), outcome.py (what
         became of a task), cancelled.py (the error of one that was cancelled),
         arguments.py (the argument record), legacy_arguments.py (its older formats),
         specs.py (of tasks and actors), method_names.py (of actors),
         purposes.py (why
         an object is asked for), limits.py (every bound),
-        sizes.py (the one check of what users give), field_checks.py (what a field may be),
-        work_fields.py and link_fields.py (the same of fields about work, and between nodes),
-        environments.py (what a process has around it), units.py (amounts of resources),
+        sizes.py (the one check of what users give), validators.py (what a field may be),
+        task_validators.py and peer_validators.py (the same of fields about work, and between
+        nodes), runtime_env.py (what a process has around it), units.py (amounts of resources),
         labels.py (of nodes, and what selects by them),
-        noted_tasks.py (what a dead worker leaves word of),
-        printed.py (lines of workers and who printed them),
-        event_fields.py (what events have), metric_fields.py (what users' own figures have),
-        state_classes.py (what the state API can list), release.py (which one this is).
+        at_most_once.py (what a dead worker leaves word of),
+        log_lines.py (lines of workers and who printed them),
+        events.py (what events have), metrics.py (what users' own figures have),
+        state_schema.py (what the state API can list), version.py (which one this is).
 Never   opens a socket, reads a clock, draws a random number.
 """

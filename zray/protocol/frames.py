@@ -10,14 +10,14 @@ from functools import partial
 from typing import Any
 
 from zray.errors import LocalProtocolError, RemoteProtocolError
-from zray.signals.steps import succeeds
+from zray.interrupts.atomic import succeeds
 
 from .limits import CHANNEL_MESSAGE_BYTES_MAX, PROTOCOL_VERSION
-from .link_messages import LINK_MESSAGES
 from .link_rows import LinkMessage
-from .message_rows import Message
 from .messages import MESSAGES
 from .packing import packb, unpackb
+from .peer_messages import LINK_MESSAGES
+from .schema import Message
 from .sizes import check_size
 
 KIND, PAYLOAD_COUNT, FIELDS = 1, 2, slice(3, None)

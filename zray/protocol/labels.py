@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from zray._records import frozen
 from zray.errors import OptionError
-from zray.records import frozen
 
 NODE_ID_LABEL = "ray.io/node-id"
 """Every node has its id by this name, in hex: Ray's programs select nodes by it."""

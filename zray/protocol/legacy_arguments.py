@@ -27,7 +27,7 @@ _PICKLED_REF = re.compile(rb"C\x10(.{%d})\x94\x85\x94R" % OBJECT_ID_BYTES, re.DO
 _EXTENSION_CODES = {
     31233: ("zray.refs", "restore"),
     31234: ("zray.actor", "restore_packed"),
-    31235: ("zray.serialization.own_code", "value_of"),
+    31235: ("zray.serialization.legacy_pickles", "value_of"),
 }
 
 

@@ -1,4 +1,4 @@
-"""Messages between two nodes that have to do with the GCS, as rows of link_messages.py.
+"""Messages between two nodes that have to do with the GCS, as rows of peer_messages.py.
 
 What    What sessions say to the GCS and it to them, in pieces; and where it is.
 Never   knows what a session says (brokers/gcs/wire.py).
@@ -6,10 +6,10 @@ Never   knows what a session says (brokers/gcs/wire.py).
 
 from __future__ import annotations
 
-from .field_checks import is_count, is_flag, list_of
-from .link_fields import is_address, is_leader
 from .link_rows import LinkMessage
+from .peer_validators import is_address, is_leader
 from .roles import Role
+from .validators import is_count, is_flag, list_of
 
 _NODES = frozenset((Role.NODE,))
 

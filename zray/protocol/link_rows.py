@@ -1,4 +1,4 @@
-"""What a row of the table of messages between nodes has (link_messages.py).
+"""What a row of the table of messages between nodes has (peer_messages.py).
 
 What    LinkMessage: number, senders, fields, and of whom it may speak.
 Never   lists a message.
@@ -6,11 +6,11 @@ Never   lists a message.
 
 from collections.abc import Mapping
 
-from zray.records import frozen
+from zray._records import frozen
 
-from .field_checks import Check
-from .link_speakers import Speaks
+from .authorization import Speaks
 from .roles import Role
+from .validators import Check
 
 
 @frozen

@@ -1,4 +1,4 @@
-"""Every message on one node, in one table; those between nodes are in link_messages.py.
+"""Every message on one node, in one table; those between nodes are in peer_messages.py.
 
 What    A message is one msgpack array [version, kind, payload_count, *fields], followed by
         payload_count frames that only the last reader opens. Rows say who sends it to whom,
@@ -9,37 +9,25 @@ What    A message is one msgpack array [version, kind, payload_count, *fields], 
         lifeline  unix stream, node to process: read by a thread that never runs user code.
         zygote    unix stream between a node and the process that forks its workers.
         A new field takes its row here, who sends it, and who obeys: for the node that is named in
-        brokers/calls.py and brokers/mailbox.py, for a worker in actors/host.py.
+        brokers/handlers/process_rpc.py and brokers/handlers/process_messages.py, for a worker in
+        actors/worker_loop.py.
 Never   holds behaviour.
 """
 
-from .field_checks import (
-    anything,
-    dict_of,
-    is_bytes,
-    is_count,
-    is_flag,
-    is_object,
-    is_process,
-    is_text,
-    list_of,
-    or_none,
-    row_of,
-)
-from .message_rows import call as _call
-from .message_rows import mail as _mail
-from .message_rows import row as _row
-from .message_rows import rows as _rows
-from .message_rows import tell as _tell
-from .message_rows import unseen as _unseen
-from .metric_fields import is_metrics
+from .metrics import is_metrics
 from .observer_messages import BACKUP as BACKUP
 from .observer_messages import DRAIN_NODE as DRAIN_NODE
 from .observer_messages import INSPECT as INSPECT
 from .observer_messages import STOP as STOP
 from .observer_messages import VOTERS as VOTERS
 from .purposes import is_purpose
-from .work_fields import (
+from .schema import call as _call
+from .schema import mail as _mail
+from .schema import row as _row
+from .schema import rows as _rows
+from .schema import tell as _tell
+from .schema import unseen as _unseen
+from .task_validators import (
     is_actor_details,
     is_batch,
     is_class_spec,
@@ -51,6 +39,19 @@ from .work_fields import (
     is_taken_back,
     is_tally,
     is_task_number,
+)
+from .validators import (
+    anything,
+    dict_of,
+    is_bytes,
+    is_count,
+    is_flag,
+    is_object,
+    is_process,
+    is_text,
+    list_of,
+    or_none,
+    row_of,
 )
 
 # -- mailbox ---------------------------------------------------------------------------------------
@@ -112,7 +113,7 @@ CALL = _mail(
     "worker",
     _unseen("calls", "incarnation"),
     "Calls of actors in this life, in order: [actor, number, method, returns, arguments]. The"
-    " method may be packed with options of the call, and with its mark (zray/actors/marks.py). One"
+    " method may be packed with options of the call, and with its idempotency key. One"
     " that later calls have overtaken ends with the lowest number that may still come.",
     payload="of a call alone, within a node: [object, outcome] of what TRANSFER has named",
 )
@@ -255,7 +256,7 @@ FORWARDED = _mail(
     "client",
     {},
     "From processes of other nodes.",
-    payload="an envelope (zray/protocol/envelopes.py)",
+    payload="an envelope (zray/protocol/relay.py)",
 )
 CANCEL_ASKED = _mail(
     25,
@@ -389,7 +390,7 @@ FORWARD = _call(
     "FORWARD",
     "client",
     _unseen("envelope"),
-    "For a process of another node (zray/protocol/envelopes.py).",
+    "For a process of another node (zray/protocol/relay.py).",
 )
 LOCATE = _call(
     42,
@@ -547,15 +548,14 @@ ORIGINS = _call(
     "ORIGINS",
     "client",
     {"notes": is_bytes, "dropped": is_count},
-    "What was made of what (zray/client/origins.py): a packed array for the lineage; dropped: how"
-    " many notes are in none.",
+    "What was made of what: a packed array for the lineage; dropped: how many notes are in none.",
 )
 METRICS = _call(
     76,
     "METRICS",
     "client",
     {"rows": is_metrics},
-    "Figures of users, as zray/protocol/metric_fields.py describes them: of counters and histograms"
+    "Figures of users, as zray/protocol/metrics.py describes them: of counters and histograms"
     " what has been added since the last message.",
 )
 STATE = _call(

@@ -1,8 +1,8 @@
 """The name of an actor's method on the wire, read for people.
 
 What    A name, "name@group", or packed [name, group, options of the call], perhaps with the mark of
-        a call that may come again (zray/actors/marks.py).
-Never   believes a stranger: brokers/links/roles.py checks what gateways say.
+        a call that may come again (zray/actors/replay/idempotency_keys.py).
+Never   believes a stranger: brokers/peers/authorization.py checks what gateways say.
 """
 
 from typing import Any

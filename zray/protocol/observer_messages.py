@@ -1,10 +1,11 @@
-"""What people ask a node, and have it do, as rows of messages.py: for zray/launch/observer.py.
+"""What people ask a node, and have it do, as rows of messages.py: for zray/launch/admin_client.py.
 
 What    Questions about tasks, actors and nodes; the end of a node.
 Never   has what a program's own calls are made of.
 """
 
-from .field_checks import (
+from .schema import call as _call
+from .validators import (
     anything,
     dict_of,
     is_bytes,
@@ -14,7 +15,6 @@ from .field_checks import (
     is_text,
     or_none,
 )
-from .message_rows import call as _call
 
 INSPECT = _call(
     57,

@@ -25,7 +25,8 @@ AT_NODE = bytes([ELSEWHERE, 0])
 """The same among arguments, of a value that is in no store: the node has it, and says it."""
 
 DATA_HEAD = bytes([BLOB, 1, 4])
-"""How a blob begins whose codec is data: nothing in it is a pickle (zray/serialization/data.py)."""
+"""How a blob begins whose codec is data: nothing in it is a pickle
+(zray/serialization/safe_codec.py)."""
 
 
 def is_data(blob: bytes) -> bool:
@@ -39,8 +40,8 @@ def error(encoded_exception: bytes) -> bytes:
 
 
 ON_DISK = 1 << 44
-"""Offsets from here on are of extents on disk (zray/store/disk_extents.py). No segment is that
-large."""
+"""Offsets from here on are of extents on disk (zray/store/fallback_allocation.py). No segment is
+that large."""
 
 
 def stored(offset: int, nbytes: int) -> bytes:

@@ -11,6 +11,8 @@ from typing import Any, cast
 
 import msgpack
 
+from zray.errors import RemoteProtocolError
+
 _Packer: Any = msgpack.Packer
 _LENGTH32 = struct.Struct(">BI")
 """What stands before a list, or before bytes, whatever their length."""
@@ -44,3 +46,15 @@ def pack_bytes(values: Sequence[bytes]) -> bytes:
 
 
 unpackb = cast("Callable[..., Any]", msgpack.unpackb)
+
+
+def unpack_plain(packed: bytes) -> Any:
+    """Return what msgpack has packed.
+
+    Raises:
+        RemoteProtocolError: the bytes are not msgpack.
+    """
+    try:
+        return unpackb(packed, strict_map_key=False)
+    except Exception as error:  # msgpack raises a dozen types for malformed input
+        raise RemoteProtocolError(f"bytes that are not msgpack: {error}") from None

@@ -5,7 +5,7 @@ What    A role is that of the key a member shows; whoever shows the key of one m
         uses the cluster and never lends, never runs and never speaks for others. A gateway calls
         the actors that the cluster has, and ships no code. A caller is no part of the cluster: a
         program in any language, which calls what a gateway opens to it.
-Never   knows a message: who may send it stands in its row (link_messages.py).
+Never   knows a message: who may send it stands in its row (peer_messages.py).
 Spec    docs/explanation/threat-model.md, "Roles".
 """
 

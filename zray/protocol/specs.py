@@ -40,7 +40,7 @@ class MethodSpec(NamedTuple):
     max_retries: int
     concurrency_group: str
     parameters: str = "*_ **__"
-    """The signature, in the form of zray/method_arguments.py. The default accepts any call."""
+    """The signature, in the form of zray/_method_signature.py. The default accepts any call."""
 
 
 ActorSpec = TypedDict(

@@ -6,7 +6,7 @@ What    A value without large buffers is its pickle (protocol 5, first byte 0x80
             in-band bytes, u64 length of each buffer, buffers
         little-endian, each buffer at a multiple of 64 bytes from the blob's start.
         Codec 0 is a pickle with its out-of-band buffers, 1 a plain C-contiguous ndarray,
-        2 bytes, 3 bytearray, 4 data without any pickle (data.py).
+        2 bytes, 3 bytearray, 4 data without any pickle (safe_codec.py).
 Never   copies a large buffer on the way in (Encoded refers to the value's own memory) or on the
         way out, where the reader may write to the blob: arrays are views of it then.
 Spec    docs/reference/protocol.md, "Blob".
@@ -24,14 +24,14 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from zray.errors import NotInitializedError, OutOfMemoryError, SerializationError, ZrayError
+from zray.interrupts.atomic import succeeds
 from zray.protocol.legacy_arguments import register_extension_codes
-from zray.signals.steps import succeeds
 
-from . import arrays, collector
-from .collector import open_collectors
-from .data import decode_data
+from . import arrays, contained_refs
+from .contained_refs import open_collectors
+from .pickler import Output, dump_sending, dump_sending_by_value
 from .reducers import dump_by_value
-from .sending import Output, dump_sending, dump_sending_by_value
+from .safe_codec import decode_data
 
 PLAIN = frozenset((int, float, bool, str, bytes, type(None)))
 """Immutable types that the standard pickler handles without running user code."""
@@ -273,13 +273,13 @@ def decode(view: bytes | memoryview, *, writable: bool = False) -> Any:
 
 def _encode_carefully(value: Any) -> Encoded:
     """Encode with a collector open, for what pickles by itself: plainly if that will do."""
-    refs = collector.start()
+    refs = contained_refs.start()
     try:
         sent = dump_sending(value)
     except Exception:
         sent = None  # By value it may go.
     finally:
-        collector.stop(refs)
+        contained_refs.stop(refs)
     if sent is None:
         return _encode_by_value(value)
     inband, buffers, sent_refs = sent
@@ -289,7 +289,7 @@ def _encode_carefully(value: Any) -> Encoded:
 def _encode_by_value(value: Any) -> Encoded:
     """Encode what takes code of the program along."""
     output = Output()
-    refs = collector.start()
+    refs = contained_refs.start()
     try:
         inband = dump_sending_by_value(value, output.keep)
         return _assemble(inband, output.buffers, tuple(refs))
@@ -300,7 +300,7 @@ def _encode_by_value(value: Any) -> Encoded:
             raise  # It came from outside: a time limit of the program, say.
         raise _refusal(value, error) from error
     finally:
-        collector.stop(refs)
+        contained_refs.stop(refs)
 
 
 def _no_memory(nbytes: int) -> OutOfMemoryError:

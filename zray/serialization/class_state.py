@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from . import names_of_main
+from . import main_module
 from .annotations import annotations_of
 
 REDUCTION_LEN = 6
@@ -93,4 +93,4 @@ def set_class_state(cls: type[Any], state: tuple[Any, ...]) -> None:
         with suppress(AttributeError):  # Another thread has removed it first.
             delattr(cls, name)
     setter(cls, (attributes, slots))
-    names_of_main.note(cls)
+    main_module.note(cls)

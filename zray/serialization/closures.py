@@ -16,7 +16,7 @@ from typing import Any
 
 from zray.errors import SerializationError
 
-from . import class_cache, functions, names_of_main, sources
+from . import class_cache, functions, main_module, sources
 from .annotations import annotations_of
 from .snapshots import NotCacheableError, global_names, is_by_reference
 
@@ -113,7 +113,7 @@ def make_function(digest: bytes, namespace: dict[str, Any]) -> FunctionType:
     code = template.__code__
     function = FunctionType(code, namespace, None, None, _empty_cells(code))
     function.__name__, function.__qualname__, function.__module__, function.__doc__ = labels
-    names_of_main.note(function)
+    main_module.note(function)
     return function
 
 

@@ -17,10 +17,10 @@ from functools import lru_cache
 from types import FunctionType
 from typing import Any
 
+from zray._exception_fields import Fields, blank, fields_of, fill, link, new_arguments
 from zray.errors import SerializationError
-from zray.exception_fields import Fields, blank, fields_of, fill, link, new_arguments
 
-from . import class_cache, collector
+from . import class_cache, contained_refs
 from .reducers import by_value_pickler, custom_reducers
 from .snapshots import NotCacheableError, is_by_reference
 
@@ -64,7 +64,7 @@ def _dump_simple(error: BaseException) -> bytes | None:
     held = (*args, *members.values(), *attributes.values())
     file = io.BytesIO()
     pickler = _FieldPickler(file)
-    collected = collector.start()
+    collected = contained_refs.start()
     try:
         blank(cls, ())
         pickler.dump(_Reduced((_filled, (cls, args, members, attributes))))
@@ -75,7 +75,7 @@ def _dump_simple(error: BaseException) -> bytes | None:
     except Exception:
         return None  # The plans find out which field or class is at fault.
     finally:
-        refs = collector.stop(collected)
+        refs = contained_refs.stop(collected)
     return None if refs else file.getvalue()
 
 
@@ -145,11 +145,11 @@ class _Plans:
         """
         file = io.BytesIO()
         pickler = _pickler_class()(file, self, borrowed)
-        collected = collector.start()
+        collected = contained_refs.start()
         try:
             pickler.dump(value)
         finally:
-            refs = collector.stop(collected)
+            refs = contained_refs.stop(collected)
         if refs:
             raise SerializationError("it holds ObjectRefs, and nothing keeps those of an error")
         return file.getvalue()

@@ -14,6 +14,8 @@ import pickle
 from functools import partial
 from typing import Any
 
+from zray._exception_fields import link as set_origin
+from zray._exception_fields import one_line
 from zray.errors import (
     OutOfMemoryError,
     SerializationError,
@@ -21,9 +23,7 @@ from zray.errors import (
     TaskError,
     ZrayError,
 )
-from zray.exception_fields import link as set_origin
-from zray.exception_fields import one_line
-from zray.signals.steps import succeeds
+from zray.interrupts.atomic import succeeds
 
 from . import blob
 

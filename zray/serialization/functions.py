@@ -15,10 +15,10 @@ from functools import partial
 from typing import Any
 
 from zray.errors import NotInitializedError, SerializationError, ZrayError
+from zray.interrupts.atomic import succeeds
 from zray.protocol.limits import FUNCTION_BYTES_MAX, FUNCTION_BYTES_WARN
-from zray.signals.steps import succeeds
 
-from . import collector, import_folders, reducers
+from . import contained_refs, reducers, sys_path
 
 FUNCTION_ID_BYTES = 16
 _ZRAY = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
@@ -39,9 +39,9 @@ def export(code: Any, pickler: Any = None) -> tuple[bytes, bytes, list[Any]]:
         SerializationError: it captures something that cannot be pickled, or is over 100 MiB.
     """
     pickler = pickler or reducers.by_value_pickler(persistent=True)
-    collected = collector.start()
+    collected = contained_refs.start()
     try:
-        data = reducers.dump_by_value(import_folders.with_new(code), None, pickler)
+        data = reducers.dump_by_value(sys_path.with_new(code), None, pickler)
     except NotInitializedError:
         raise  # It captures a reference of a session that has ended.
     except Exception as error:
@@ -49,7 +49,7 @@ def export(code: Any, pickler: Any = None) -> tuple[bytes, bytes, list[Any]]:
             raise  # It came from outside: a time limit of the program, say.
         raise _refusal(code, error) from error
     finally:
-        refs = collector.stop(collected)
+        refs = contained_refs.stop(collected)
     _check_size(code, len(data))
     return hashlib.blake2b(data, digest_size=FUNCTION_ID_BYTES).digest(), data, refs
 

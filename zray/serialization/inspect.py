@@ -19,7 +19,7 @@ from typing import Any, TextIO
 
 from zray.errors import OutOfMemoryError, SerializationError, ZrayError
 
-from . import collector
+from . import contained_refs
 from .reducers import dump_by_value
 
 _MEMBERS_MAX = 1_000_000
@@ -111,13 +111,13 @@ def _suspects(obj: Any) -> Iterator[tuple[str, Any]]:
 
 def _refusal(obj: Any) -> str | None:
     """Why `obj` cannot be pickled; None where it can."""
-    refs = collector.start()
+    refs = contained_refs.start()
     try:
         dump_by_value(obj, lambda _buffer: False)
     except Exception as error:
         return f"{type(error).__name__}: {error}"
     finally:
-        collector.stop(refs)
+        contained_refs.stop(refs)
     return None
 
 

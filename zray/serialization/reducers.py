@@ -19,7 +19,7 @@ from typing import Any, ClassVar
 
 from zray.errors import SerializationError
 
-from . import class_state, names_of_main, sentinels, sources, tensors
+from . import class_state, main_module, sentinels, sources, tensors
 from .annotations import annotations_of
 from .definitions import REDUCERS
 
@@ -203,7 +203,7 @@ def _noted(function: FunctionType, reduced: Any) -> Any:
 def _comes(function: FunctionType, state: tuple[Any, Any]) -> None:
     fill, attributes = state
     fill(function, attributes)
-    names_of_main.note(function)
+    main_module.note(function)
 
 
 def learn_reducers(inband: bytes) -> bool:

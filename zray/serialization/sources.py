@@ -53,7 +53,8 @@ def forget_with_session(known: dict[Any, Any]) -> None:
 
 
 def set_current(current: Callable[[], Any]) -> None:
-    """Tell how to find this process's runtime, whose put_code() keeps texts (current.py does)."""
+    """Tell how to find this process's runtime, whose put_code() keeps texts (zray/_global_state.py
+    does)."""
     global _current
     _current = current
     for known in _of_session:

@@ -19,19 +19,19 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from zray.interrupts.atomic import at_once
 from zray.protocol import outcome
 from zray.protocol.arguments import ArgumentRecord, Entry, Position
 from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, return_number
 from zray.protocol.limits import COPIED_BYTES_MAX, COPIED_VALUE_BYTES_MIN
 from zray.protocol.packing import pack_bytes
 from zray.protocol.purposes import Purpose
-from zray.signals.steps import at_once
 
-from .actors import ActorCalls
+from .actor_submitter import ActorCalls
 from .batches import MODE_MAP, TaskBatch, TaskClass
-from .references import Key, References
+from .reference_counter import Key, References
 from .routes import ActorRoute
-from .tasks import Tasks
+from .task_submitter import Tasks
 
 RefArgs = dict[Key, list[Position]]
 """The positions that take the value of each reference. A soft dependency has no positions."""

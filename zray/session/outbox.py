@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from zray.interrupts.atomic import at_once
 from zray.protocol import frames
 from zray.protocol.limits import PROTOCOL_VERSION
 from zray.protocol.packing import packb
-from zray.signals.steps import at_once
 
 MailboxMessage = tuple[bytes, bytes, tuple[bytes, ...]]
 

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
 
+from zray.interrupts.atomic import run_all
 from zray.protocol.ids import ObjectId
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX
-from zray.signals.steps import run_all
 
 from .batches import TaskClass
 

@@ -84,7 +84,7 @@ class ActorRoute:
         self.data_only = False
         """It takes calls whose arguments are data (zray/client/data_calls.py)."""
         self.is_journaled = False
-        """It knows calls that come again (actors/known_calls.py)."""
+        """It knows calls that come again (actors/replay/dedup_table.py)."""
         self.has_order = True
         """Its calls run in the order sent, at least within a group: it is neither async nor
         threaded."""

@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 
 import msgpack
 
+from zray.interrupts.atomic import at_once
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.ids import (
@@ -21,17 +22,16 @@ from zray.protocol.ids import (
 )
 from zray.protocol.method_names import name_of
 from zray.protocol.purposes import Purpose
-from zray.signals.steps import at_once
 
-from .actors import ActorCalls
+from .actor_submitter import ActorCalls
 from .batches import TaskBatch
 from .dependency_resolver import DependencyResolver, Origin, RefArgs, WaitingCall
+from .generators import Streams
 from .outbox import Outbox
-from .references import Key, References
+from .reference_counter import Key, References
 from .routes import DEAD, ActorRoute
-from .streams import Streams
-from .tasks import Tasks
-from .watch import Watch
+from .task_submitter import Tasks
+from .wait_set import Watch
 
 ErrorOutcome = Callable[[str, str], bytes]
 

@@ -12,7 +12,7 @@ of tasks, sliding windows and threads need no rules of their own.
 - Release. A lease is returned if it is idle, if the node revokes it (after a turn, so that
   competing submitters alternate), or if this process gives the node work for several workers.
 
-A worker that is stuck in a long task requeues what waits behind it (actors/long_tasks.py), so a
+A worker that is stuck in a long task requeues what waits behind it (actors/tasks/requeue.py), so a
 wrong estimate delays other tasks by milliseconds and cannot deadlock them.
 
 This is a state machine without I/O. All methods need the session's lock.
@@ -24,6 +24,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from zray.interrupts.atomic import at_once
 from zray.protocol import messages
 from zray.protocol.ids import ProcessId
 from zray.protocol.limits import (
@@ -35,12 +36,11 @@ from zray.protocol.limits import (
 )
 from zray.protocol.packing import packb
 from zray.protocol.units import CPU, RESOURCE_UNITS
-from zray.signals.steps import at_once
 
 if TYPE_CHECKING:
     from .batches import Shape, TaskBatch, TaskClass
     from .outbox import Outbox
-    from .references import Key, References
+    from .reference_counter import Key, References
 
 _BACKOFF_MIN, _BACKOFF_MAX = 2, 256
 """Submissions between a refusal and the next request."""

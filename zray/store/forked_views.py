@@ -12,8 +12,8 @@ import os
 import threading
 
 from .client_locks import reopen_locked, wait_unlocked
-from .memory_file import memory_file
-from .overlay import keep_open
+from .cow_mapping import keep_open
+from .memfd import memory_file
 
 _kept: list[object] = []
 """Kept until this process exits: inherited locks, and views whose child cannot be waited for."""

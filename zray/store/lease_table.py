@@ -11,7 +11,7 @@ from __future__ import annotations
 import mmap
 import os
 
-from .memory_file import memory_file, reopen_read_only
+from .memfd import memory_file, reopen_read_only
 
 SLOTS = 4096
 """One for each node that actors here have their home at."""

@@ -3,7 +3,7 @@
 What    One memory file of the store's whole capacity, sparse and sealed against shrinking, made by
         the node and passed to its processes as two descriptors. Producers write through a
         writable mapping; `readers` have views of their own; readable() is for who only copies the
-        bytes on. What has no room in it lies on disk (disk_extents.py), by other offsets.
+        bytes on. What has no room in it lies on disk (fallback_allocation.py), by other offsets.
 Never   hands out memory: brokers/objects/allocator.py does. Never touches a page that was not
         committed, because the lack of memory would then be a SIGBUS instead of an error.
 """
@@ -23,12 +23,12 @@ from typing import Any
 from zray.errors import ForkedProcessError, ObjectStoreFullError
 from zray.protocol.outcome import ON_DISK
 
+from .available_memory import MemoryRoom
 from .client_locks import ClientLocks
-from .disk_extents import DiskExtents
-from .memory_file import PAGE_BYTES, commit, memory_file, reopen_read_only, seal
-from .memory_room import MemoryRoom
-from .overlay import map_private_over
-from .readers import Readers
+from .cow_mapping import map_private_over
+from .fallback_allocation import DiskExtents
+from .memfd import PAGE_BYTES, commit, memory_file, reopen_read_only, seal
+from .views import Readers
 
 _MADV_POPULATE_WRITE = 23
 _TOUCHED_MAX = 10_000
@@ -48,7 +48,7 @@ def default_capacity_bytes(memory_bytes: int) -> int:
     """Return the size of a store that nobody gave a size: 30 % of memory, 64 MiB to 200 GiB.
 
     Args:
-        memory_bytes: what this node may use, as zray.host.detect.detect_memory_bytes tells it.
+        memory_bytes: what this node may use, as zray.host.resources.detect_memory_bytes tells it.
     """
     share = int(memory_bytes * _CAPACITY_SHARE)
     bounded = min(max(share, _CAPACITY_BYTES_MIN), _CAPACITY_BYTES_MAX)

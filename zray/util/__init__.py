@@ -11,6 +11,7 @@ What    actor_pool       ActorPool: spread calls over a few actors
         completion       as_completed and map_unordered: results in the order they come
         naming           list_named_actors
         state            what the cluster has, and why something waits: list, get, summarize, why
+        explanations     why something waits, as text
         state_rows       what those return
         kv               the key-value table of the GCS
         placement_group  resources reserved on several nodes, all or none

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from zray import api, current, errors
+from zray import _global_state, api, errors
 from zray.actor import ActorHandle
 from zray.refs import ObjectRef
 
@@ -122,12 +122,12 @@ class ActorPool:
         )
 
     def _next_or_error(self) -> Any:
-        ref = current.runtime().await_next(self._next_in_order(), list(self._busy))
+        ref = _global_state.runtime().await_next(self._next_in_order(), list(self._busy))
         return api.get(self._done(ref))
 
     def _raised(self) -> None:
         """An error ends a map, and stands for those of the calls that are under way."""
-        current.runtime().heard_for(self._busy)
+        _global_state.runtime().heard_for(self._busy)
 
     def get_next_unordered(
         self, timeout: float | None = None, ignore_if_timedout: bool = False

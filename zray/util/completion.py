@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from zray import api, current, errors
-from zray.client.waits import Arrivals
+from zray import _global_state, api, errors
+from zray.client.wait import Arrivals
 from zray.options.timeout import seconds
 from zray.refs import ObjectRef
 
@@ -47,7 +47,7 @@ def _completed(
     refs: list[ObjectRef[Any]], chunk_size: int, yield_obj_refs: bool, deadline: float | None
 ) -> Iterator[Any]:
     api.check_refs(refs, "util.as_completed")
-    under_way = Arrivals(current.runtime())
+    under_way = Arrivals(_global_state.runtime())
     count = len(refs)
     try:
         under_way.add(refs)
@@ -114,7 +114,7 @@ def _unordered(
     chunk_size: int,
     yield_obj_refs: bool,
 ) -> Iterator[Any]:
-    under_way = Arrivals(current.runtime())
+    under_way = Arrivals(_global_state.runtime())
     try:
         under_way.add([fn.remote(item) for item in islice(items, limit)])
         while under_way:

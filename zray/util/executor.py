@@ -18,8 +18,8 @@ from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from zray import api, current, errors
-from zray.client.futures import RefFuture
+from zray import _global_state, api, errors
+from zray.client.thread_futures import RefFuture
 from zray.options.table import TaskOptions
 from zray.options.timeout import seconds
 from zray.protocol.units import RESOURCE_UNITS
@@ -28,7 +28,7 @@ from zray.remote_function import RemoteFunction
 from zray.state import cluster_resources
 
 if TYPE_CHECKING:
-    from zray.client.runtime import Runtime
+    from zray.client.core_worker import Runtime
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -176,7 +176,7 @@ class Executor(concurrent.futures.Executor):
         self._request = options.resource_request()
         self._task = RemoteFunction(_call, options)
         self._by_name: dict[str, RemoteFunction] = {}
-        self._client: Runtime = current.runtime()
+        self._client: Runtime = _global_state.runtime()
         self._limit = max_workers
         self._ahead = _Ahead(places_for(self._request))
         self._max_workers = max_workers or self._ahead.places

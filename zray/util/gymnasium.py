@@ -27,9 +27,9 @@ from gymnasium.spaces.utils import is_space_dtype_shape_equiv
 from gymnasium.vector import SyncVectorEnv
 from gymnasium.vector.utils import batch_differing_spaces, batch_space, create_empty_array
 
-from zray import api, current, errors
+from zray import _global_state, api, errors
+from zray._decorators import remote
 from zray.options.timeout import seconds
-from zray.remote_decorators import remote
 from zray.state import cluster_resources
 
 if TYPE_CHECKING:
@@ -284,7 +284,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
                 f"autoreset_mode={autoreset_mode!r} needs gymnasium 1.1 or newer",
                 option="autoreset_mode",
             )
-        current.runtime()
+        _global_state.runtime()
         if num_actors is None:
             num_actors = max(1, int(cluster_resources().get("CPU", 1)))
         count = min(num_actors, self.num_envs, max_concurrency or num_actors)

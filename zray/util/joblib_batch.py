@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from zray import api, errors, state
-from zray.serialization import collector
+from zray.serialization import contained_refs
 from zray.serialization.inspect import refusal
 from zray.serialization.reducers import by_value_pickler, dump_by_value
 
@@ -93,7 +93,7 @@ class Packer:
         def pickler(*args: Any, **options: Any) -> _Pickler:
             return _Pickler(self, shared, *args, **options)
 
-        refs = collector.start()
+        refs = contained_refs.start()
         try:
             data = dump_by_value(batch, None, pickler)
             return PackedBatch(data, [*refs, *shared]), *shared
@@ -103,7 +103,7 @@ class Packer:
             parts = {"calls": getattr(batch, "items", batch)}
             raise refusal(parts, "a batch of joblib's calls", error) from error
         finally:
-            collector.stop(refs)
+            contained_refs.stop(refs)
 
     def stored(self, array: Any) -> Any:
         """Return the ref of an array's copy in the object store."""

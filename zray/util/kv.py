@@ -10,7 +10,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from zray import current
+from zray import _global_state
 from zray.errors import GcsError
 from zray.protocol import messages
 from zray.protocol.limits import KV_VALUE_BYTES_MAX, OPTION_BYTES_MAX
@@ -25,7 +25,7 @@ def _ask(op: str, key: str | bytes, namespace: str, *rest: Any) -> Any:
     _check("a key of the key-value table", key, OPTION_BYTES_MAX, instead=short)
     _check("a namespace", namespace, OPTION_BYTES_MAX, instead=short)
     packed = key.encode() if isinstance(key, str) else key
-    return current.runtime().request(messages.KV, op, [namespace, packed, *rest])
+    return _global_state.runtime().request(messages.KV, op, [namespace, packed, *rest])
 
 
 def put(key: str | bytes, value: bytes, *, namespace: str = "", overwrite: bool = True) -> bool:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from zray import current
+from zray import _global_state
 from zray.protocol.limits import METRIC_BUCKETS_MAX, METRIC_TAGS_MAX, METRIC_TEXT_MAX
 
 _NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
@@ -94,7 +94,7 @@ class Counter(Metric):
         if not value > 0:
             raise ValueError(f"a counter grows: inc({value!r}) is refused")
         all_tags = self._tags(tags)
-        current.runtime().metrics.count(self._name, self._description, all_tags, float(value))
+        _global_state.runtime().metrics.count(self._name, self._description, all_tags, float(value))
 
 
 class Gauge(Metric):
@@ -107,7 +107,9 @@ class Gauge(Metric):
         """
         if value is not None:
             all_tags = self._tags(tags)
-            current.runtime().metrics.set(self._name, self._description, all_tags, float(value))
+            _global_state.runtime().metrics.set(
+                self._name, self._description, all_tags, float(value)
+            )
 
 
 class Histogram(Metric):
@@ -142,7 +144,7 @@ class Histogram(Metric):
 
         Raises ValueError where a tag is missing.
         """
-        all_tags, runtime = self._tags(tags), current.runtime()
+        all_tags, runtime = self._tags(tags), _global_state.runtime()
         runtime.metrics.observe(
             self._name, self._description, all_tags, float(value), boundaries=self.boundaries
         )

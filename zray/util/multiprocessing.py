@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
-from zray import api, current, errors
+from zray import _global_state, api, errors
+from zray._decorators import remote
 from zray.options.timeout import seconds
-from zray.remote_decorators import remote
 from zray.serialization.exceptions import decode_exception, encode_exception
 from zray.state import cluster_resources
 
@@ -253,13 +253,13 @@ class ResultIterator:
 
 def _begin_session(address: str | None, processes: int | None) -> None:
     """Call init(); a node that only this program will use has a CPU for each process."""
-    from zray.launch import configuration, places
+    from zray.launch import config, discovery
 
-    place = places.find(configuration.resolve({"address": address}), {})
+    place = discovery.find(config.resolve({"address": address}), {})
     if processes is None or place.directory is not None or "cluster" in place.settings:
-        current.init(address)
+        _global_state.init(address)
     else:
-        current.init("local", num_cpus=processes)
+        _global_state.init("local", num_cpus=processes)
 
 
 class Pool:
@@ -295,7 +295,7 @@ class Pool:
         for name, count in (("processes", processes), ("maxtasksperchild", maxtasksperchild)):
             if count is not None:
                 _check_count(name, count)
-        if not current.is_initialized():
+        if not _global_state.is_initialized():
             _begin_session(ray_address, processes)
         if processes is None:
             processes = max(1, int(cluster_resources().get("CPU", 1)))
@@ -495,7 +495,7 @@ class Pool:
             self._waiting.clear()
             self._workers = []
         for worker in workers:
-            if current.is_initialized():
+            if _global_state.is_initialized():
                 api.kill(worker)
         gone = _failed(errors.TaskCancelledError("the pool was terminated"))
         for chunk in dropped:

@@ -6,7 +6,7 @@ Never   makes a handle: zray.get_actor(name, namespace) does.
 
 from __future__ import annotations
 
-from zray import current
+from zray import _global_state
 from zray.protocol import messages
 
 
@@ -17,7 +17,7 @@ def list_named_actors(all_namespaces: bool = False) -> list[str] | list[dict[str
         all_namespaces: return a dict with "name" and "namespace" for each actor of every
             namespace, instead of the names in this session's.
     """
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     found: list[list[str]] = runtime.request(
         messages.LIST_NAMED, None if all_namespaces else runtime.namespace
     )

@@ -16,12 +16,12 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import zray
-from zray import current, errors
-from zray.client.groups import bundles_of
-from zray.delegation import call_on_a_node
-from zray.options.checks import WrongValueError, amount
+from zray import _global_state, errors
+from zray._delegation import call_on_a_node
+from zray.client.placement_groups import bundles_of
 from zray.options.placement import label_selector
 from zray.options.timeout import seconds
+from zray.options.validators import WrongValueError, amount
 from zray.protocol import messages
 from zray.protocol.limits import OPTION_BYTES_MAX
 from zray.protocol.sizes import check_size
@@ -72,7 +72,7 @@ class PlacementGroup:
     @property
     def bundle_specs(self) -> list[dict[str, float]]:
         """What each bundle holds; [] of a group that is gone."""
-        return [_amounts(bundle) for bundle in bundles_of(current.runtime(), self.id)]
+        return [_amounts(bundle) for bundle in bundles_of(_global_state.runtime(), self.id)]
 
     @property
     def bundle_count(self) -> int:
@@ -176,7 +176,7 @@ def placement_group(
         [_units(bundle), _selector(each)] for bundle, each in zip(bundles, selectors, strict=True)
     ]
     check_size("a placement group", [name, rows], OPTION_BYTES_MAX, instead="make several")
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     detached = lifetime == "detached"
     fields = [name, runtime.namespace, strategy, rows, detached]
     return PlacementGroup(_change("create", [*fields, runtime.actor_id]))
@@ -184,7 +184,7 @@ def placement_group(
 
 def _change(op: str, fields: list[Any]) -> Any:
     """Create or remove a group, and return once this process's node knows of the change."""
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     if not runtime.is_elsewhere:
         return runtime.request(messages.GROUP, op, fields)
     created = call_on_a_node(f"{op}_placement_group", _change, op, fields)
@@ -228,7 +228,7 @@ def get_placement_group(placement_group_name: str) -> PlacementGroup:
 
     Raises ActorNotFoundError, a ValueError, where there is none, and TypeError for what is no name.
     """
-    runtime = current.runtime()
+    runtime = _global_state.runtime()
     wanted: Any = placement_group_name
     if not isinstance(wanted, str):
         raise TypeError(f"get_placement_group() takes a name, not {wanted!r}")
@@ -258,7 +258,7 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
     no nodes could hold it, or "".
     """
     wanted = None if placement_group is None else placement_group.id
-    rows = current.runtime().request(messages.GROUP, "rows", [wanted])
+    rows = _global_state.runtime().request(messages.GROUP, "rows", [wanted])
     table = {row["group"]: _row(row) for row in rows}
     if placement_group is None:
         return table

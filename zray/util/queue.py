@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from zray import api
+from zray._decorators import remote
 from zray.options.timeout import seconds
-from zray.remote_decorators import remote
 
 
 class Empty(queue.Empty):

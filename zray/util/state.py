@@ -1,7 +1,7 @@
 """The state API: list, get and summarize what the cluster has, and why something waits.
 
 What    list_tasks(), get_actor(), summarize_objects() and so on, as Ray has them, over all nodes;
-        why() says what a ref, task or actor waits for. zray/protocol/state_classes.py has the
+        why() says what a ref, task or actor waits for. zray/protocol/state_schema.py has the
         columns of each class.
 Never   leaves out silently what a node did not say: that is an error, unless it was asked for.
 """
@@ -11,17 +11,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Protocol, TypeAlias
 
-from zray import errors, refusals
-from zray.protocol.event_fields import newest
+from zray import _import_hooks, errors
+from zray.protocol.events import newest
 from zray.protocol.limits import QUERY_ANSWER_S, QUERY_ROWS_MAX
-from zray.protocol.state_classes import CLASSES, OPERATORS
+from zray.protocol.state_schema import CLASSES, OPERATORS
 from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.state import ask
+from zray.util.explanations import Why
 from zray.util.state_rows import NewEvents as NewEvents
 from zray.util.state_rows import StateMissingError as StateMissingError
 from zray.util.state_rows import StateRow as StateRow
 from zray.util.state_rows import StateRows as StateRows
-from zray.why import Why
 
 Filter: TypeAlias = tuple[str, str, Any]
 """(column, "=" or "!=", value)."""
@@ -309,7 +309,7 @@ def get_objects(id: str, address: str | None = None) -> StateRows:
 RayStateApiException = errors.ZrayError
 """Whatever goes wrong here is one, as Ray's programs expect."""
 DataSourceUnavailable = StateMissingError
-refusals.as_package(__name__, "api", "exception")
+_import_hooks.as_package(__name__, "api", "exception")
 
 _NOT_HERE = {
     "StateApiClient": "the functions of zray.util.state take an address",

@@ -15,7 +15,7 @@ from typing import Any
 from tests.house.sources import ROOT
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs_client.session import GcsSession
-from zray.net.gcs_link import GcsPeer
+from zray.net.gcs_stream import GcsPeer
 from zray.protocol.packing import unpackb
 
 START_S = 20.0

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from zray.brokers.disk.logged import open_logged
 from zray.brokers.gcs.commands import Command
-from zray.brokers.gcs.replica import Replica
+from zray.brokers.gcs.leader import Replica
 from zray.brokers.gcs_client.session import GcsSession
+from zray.brokers.storage.wal_store import open_logged
 from zray.errors import GcsUnavailableError
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from zray.brokers.gcs import machine, pruning
+from zray.brokers.gcs import gc, state_machine
 from zray.brokers.gcs.commands import Command
-from zray.brokers.gcs.machine import COMMIT_BYTES_MAX, COMMIT_COMMANDS_MAX
+from zray.brokers.gcs.state_machine import COMMIT_BYTES_MAX, COMMIT_COMMANDS_MAX
 from zray.errors import GcsUnavailableError
 
 NODE = b"node" + bytes(4)
@@ -56,7 +56,7 @@ def test_large_values_are_several_commits(world, commits):
 
 def test_reads_that_are_left_for_the_next_batch_are_answered_once_and_in_order(world, monkeypatch):
     """Both bounds cut one request: that of what is read, and that of what is done."""
-    monkeypatch.setattr("zray.brokers.gcs.machine.READ_BYTES_MAX", 1000)
+    monkeypatch.setattr("zray.brokers.gcs.state_machine.READ_BYTES_MAX", 1000)
     client = world.client()
     client.ask("KV_PUT", "n", b"k", bytes(100), True)
     answers = []
@@ -84,9 +84,9 @@ def test_the_deaths_of_many_nodes_are_several_commits(world, commits):
 
 
 def test_who_asks_does_not_wait_until_all_that_ended_long_ago_is_forgotten(world, monkeypatch):
-    monkeypatch.setattr(machine, "COMMIT_COMMANDS_MAX", 20)
-    monkeypatch.setattr(pruning, "SLICE_ROWS", 10)
-    monkeypatch.setitem(pruning.KEPT, "actors", (*pruning.KEPT["actors"][:2], 0))
+    monkeypatch.setattr(state_machine, "COMMIT_COMMANDS_MAX", 20)
+    monkeypatch.setattr(gc, "SLICE_ROWS", 10)
+    monkeypatch.setitem(gc.KEPT, "actors", (*gc.KEPT["actors"][:2], 0))
     client = world.client()
     for number in range(100):
         actor = NODE + number.to_bytes(8, "big")

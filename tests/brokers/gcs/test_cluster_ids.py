@@ -7,9 +7,10 @@ from itertools import count
 import pytest
 
 from tests.brokers.gcs.voters_world import One, World
-from zray.brokers.disk.store import Row
-from zray.brokers.gcs import anew, group, rules
-from zray.brokers.gcs.alone import run
+from zray.brokers.gcs import apply, restore
+from zray.brokers.gcs.standalone import run
+from zray.brokers.raft import configuration
+from zray.brokers.storage.store import Row
 from zray.errors import GcsError
 from zray.protocol.packing import packb
 
@@ -33,7 +34,7 @@ def begin_anew(one: One) -> None:
         for name in sorted(one.store.names())
         for key, entry in one.store.scan(name).entries
     ]
-    anew.begin(one.store, rows, "anew")
+    restore.begin(one.store, rows, "anew")
     one.voter_id = b"anothers"
     one.open()
 
@@ -93,7 +94,7 @@ def test_a_node_with_tables_of_another_cluster_is_not_taken_in() -> None:
     def join(cluster: bytes) -> object:
         addresses = {"links": "tcp://a:1", "cluster": cluster.hex()}
         fields = (b"node0002", addresses, {}, {}, "host", 1, "node")
-        return rules.RULES["JOIN"](one.store, fields, 0.0)[0]
+        return apply.RULES["JOIN"](one.store, fields, 0.0)[0]
 
     assert join(HEAD) == join(b"") == 1
     with pytest.raises(GcsError, match=f"the cluster there is {HEAD.hex()}.*gcs recover"):
@@ -106,8 +107,8 @@ def test_tables_of_a_release_without_ids_get_one_when_they_are_opened() -> None:
     for one in world.voters:
         members = one.voter.consensus.group.members
         row = packb([(each.voter_id, each.address, each.votes) for each in members])
-        assert group.Group.unpack(row) == group.Group(members)
-        run(one.store, [("VOTERS_SET", (rules.group_of(one.store).pack(), row))])
+        assert configuration.Group.unpack(row) == configuration.Group(members)
+        run(one.store, [("VOTERS_SET", (apply.group_of(one.store).pack(), row))])
         one.store.close()
         one.open()
         assert one.voter.clusters == ()

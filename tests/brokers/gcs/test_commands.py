@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from zray.brokers.disk.engine import LmdbStore
-from zray.brokers.disk.overlay import Overlay
-from zray.brokers.gcs import ends, pruning, rules
-from zray.brokers.gcs.alone import function_of
+from zray.brokers.gcs import apply as rules
+from zray.brokers.gcs import apply_deaths, gc
 from zray.brokers.gcs.commands import COMMANDS, Command, apply, check_command
-from zray.brokers.gcs.group import Group
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord, code_hash
+from zray.brokers.gcs.standalone import function_of
+from zray.brokers.raft.configuration import Group
+from zray.brokers.storage.lmdb_store import LmdbStore
+from zray.brokers.storage.write_batch import Overlay
 from zray.errors import GcsError, RemoteProtocolError
 from zray.protocol.packing import packb, unpackb
 
@@ -261,7 +262,7 @@ def test_actors_that_outlive_their_home_are_left_to_its_successor_and_to_that_on
     run("LEAVE", third, 1)
     assert state_of(store, ACTOR) == "dead", "nobody is left that knows of it"
     assert run("NAME_CLAIM", "", "a", FOREIGN) == ACTOR
-    run("NAMES_FREE", ends.homes_of(store, third), b"")
+    run("NAMES_FREE", apply_deaths.homes_of(store, third), b"")
     assert run("NAME_CLAIM", "", "a", FOREIGN) is None
 
 
@@ -281,8 +282,8 @@ def test_a_home_that_was_inherited_twice_ends_once_with_its_successor(run, store
 
 def prune(run, store, monkeypatch, table, keep):
     """Do all that one look at a table has to forget."""
-    monkeypatch.setitem(pruning.KEPT, table, (*pruning.KEPT[table][:2], keep))
-    look = pruning.Pruning(store)
+    monkeypatch.setitem(gc.KEPT, table, (*gc.KEPT[table][:2], keep))
+    look = gc.Pruning(store)
     while not look.is_over:
         for name, fields in look.step():
             run(name, *fields)
@@ -324,7 +325,7 @@ def test_a_dead_node_takes_its_actors_names_and_jobs_with_it_and_no_others(run, 
 
 
 def test_pruning_keeps_the_living_and_the_newest_dead(run, store, monkeypatch):
-    monkeypatch.setattr(pruning, "STEP_ROWS", 2)
+    monkeypatch.setattr(gc, "STEP_ROWS", 2)
     ids = [DRIVER + number.to_bytes(8, "big") for number in range(5)]
     for actor_id in ids:
         run("ACTOR_REGISTER", {"actor_id": actor_id, "class_id": b"c"})

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.brokers.gcs import voters_world
-from zray.brokers.gcs import code_gc, pruning, replica, voter
-from zray.brokers.gcs.ends import job_place
+from zray.brokers.gcs import code_gc, gc, leader, raft_node
+from zray.brokers.gcs.apply_deaths import job_place
 from zray.brokers.gcs.records import code_hash
-from zray.brokers.records import catalog as catalog_module
-from zray.brokers.records.catalog import Catalog
+from zray.brokers.lineage import local_tables as catalog_module
+from zray.brokers.lineage.local_tables import Catalog
 from zray.protocol.limits import NODE_LEASE_S
 
 HEAD, HEIR = b"head" + bytes(4), b"heir" + bytes(4)
@@ -18,9 +18,9 @@ KEPT = 20
 
 @pytest.fixture
 def small_limits(monkeypatch):
-    for table, (kind, ends, _keep) in list(pruning.KEPT.items()):
-        monkeypatch.setitem(pruning.KEPT, table, (kind, ends, KEPT))
-    monkeypatch.setattr(replica, "_PRUNE_CHANGES", KEPT)
+    for table, (kind, ends, _keep) in list(gc.KEPT.items()):
+        monkeypatch.setitem(gc.KEPT, table, (kind, ends, KEPT))
+    monkeypatch.setattr(leader, "_PRUNE_CHANGES", KEPT)
 
 
 def rows(world, table):
@@ -72,7 +72,7 @@ def test_remote_drivers_leave_nothing_and_push_out_no_successor(world, small_lim
         driver.start("JOIN", name, {}, {}, {}, "", 1, "client")
         driver.ask("LEAVE", name, 1)
         driver.is_connected = False
-    world.passes(replica.DEAD_SESSION_S - 1.0, step=0.5)
+    world.passes(leader.DEAD_SESSION_S - 1.0, step=0.5)
     assert len(world.replica.machine.sessions) == 3 * KEPT + 2
     world.passes(NODE_LEASE_S + 3.0, step=0.5)
     assert world.store.get("nodes", HEAD) is not None
@@ -81,7 +81,7 @@ def test_remote_drivers_leave_nothing_and_push_out_no_successor(world, small_lim
 
 
 def test_the_history_of_changes_is_trimmed_except_during_a_backup(monkeypatch):
-    monkeypatch.setattr(voter, "HISTORY_LEN", KEPT)
+    monkeypatch.setattr(raft_node, "HISTORY_LEN", KEPT)
     world = voters_world.World(3)
     world.add(*world.voters[1:])
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.gcs.ends import job_place
+from zray.brokers.gcs.apply_deaths import job_place
 from zray.brokers.gcs.permissions import Permissions
-from zray.brokers.gcs.wire import COMMANDS, SOFT, pack, unpack, unpack_plain
+from zray.brokers.gcs.wire import COMMANDS, SOFT, pack, unpack
 from zray.errors import RemoteProtocolError
-from zray.protocol.packing import packb
+from zray.protocol.packing import packb, unpack_plain
 from zray.protocol.roles import Role
 
 OWN, NODE = b"v" * 4 + bytes(4), b"n" * 4 + bytes(4)

@@ -14,10 +14,10 @@ import pytest
 
 from tests.brokers.gcs.gcs_process import ADDRESS, Driven, GcsProcess
 from zray.brokers.gcs.commands import Command
+from zray.brokers.gcs.proxied_clients import HERE, news
 from zray.brokers.gcs.records import ActorRecord
-from zray.brokers.gcs.relayed import HERE, news
 from zray.errors import GcsError, GcsFencedError, GcsUnavailableError, NodeStartError
-from zray.net.gcs_link import check_local
+from zray.net.gcs_stream import check_local
 
 pytestmark = pytest.mark.cluster
 

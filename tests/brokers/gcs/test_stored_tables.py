@@ -15,7 +15,7 @@ import pytest
 from tests.brokers.gcs.gcs_world import World
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord, code_hash
 from zray.brokers.gcs.wire import ANSWERS, COMMANDS, pack, unpack
-from zray.brokers.records.catalog import Catalog
+from zray.brokers.lineage.local_tables import Catalog
 from zray.protocol.ids import object_id, process_id
 from zray.protocol.packing import packb
 

@@ -8,10 +8,10 @@ from itertools import count
 from pathlib import Path
 
 from tests.sim.disk import Fuse, SimFolder, SimTables
-from zray.brokers.disk.log import FileLog
-from zray.brokers.disk.logged import LoggedStore
-from zray.brokers.gcs.voter import Voter
+from zray.brokers.gcs.raft_node import Voter
 from zray.brokers.gcs.wire import COMMANDS, SOFT, pack, unpack
+from zray.brokers.storage.wal import FileLog
+from zray.brokers.storage.wal_store import LoggedStore
 from zray.protocol.packing import packb
 
 SESSION = b"s" * 16

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from tests.memory_runtime import MemoryRuntime
 from zray.client.arguments import encode_arguments
-from zray.client.runtime import _plain_call
+from zray.client.core_worker import _plain_call
 from zray.errors import SerializationError
 from zray.protocol.limits import INLINE_BYTES_MAX, SLAB_PART_BYTES_MAX, SLAB_PART_BYTES_MIN
 

@@ -11,14 +11,14 @@ import threading
 from types import SimpleNamespace
 from typing import Any
 
-from zray.client.background import Background
 from zray.client.connection import Client
-from zray.client.questions import Questions
-from zray.client.turns import Turns
+from zray.client.io_thread import Background
+from zray.client.leader_follower import Turns
+from zray.client.rpc import Questions
+from zray.interrupts.locks import OwnLock, StateLock
 from zray.protocol import messages
 from zray.protocol.limits import TICK_S
 from zray.session.session import Session
-from zray.signals.locks import OwnLock, StateLock
 
 ME, NODE, WORKER, CALLER = b"a-client", b"the-node", b"worker-1", b"far-away"
 

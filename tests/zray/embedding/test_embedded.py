@@ -12,7 +12,7 @@ from typing import Any
 from tests.waiting import wait_until
 from zray.embedding.embedded import Embedded
 from zray.net.poller import is_readable
-from zray.net.wake import Wake
+from zray.net.wakeup_fd import Wake
 
 
 class _Lifeline(Wake):

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from zray.cli.joining import free_directory
+from zray.cli.join import free_directory
 from zray.errors import NodeStartError
 from zray.host import node_directory
 from zray.host.node_directory import new_process, prepare

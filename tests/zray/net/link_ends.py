@@ -14,9 +14,9 @@ import zmq
 
 from tests.waiting import wait_until
 from zray.net.curve import KeyPair, Role, secure_client
-from zray.net.link_inbox import LinkInbox
-from zray.net.links import Links
-from zray.net.mailbox import new_context
+from zray.net.node_sockets import new_context
+from zray.net.peer_dealers import Links
+from zray.net.peer_router import LinkInbox
 
 HERE, THERE, OTHER = b"node-aaa", b"node-bbb", b"node-ccc"
 

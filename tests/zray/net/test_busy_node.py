@@ -12,10 +12,10 @@ import tempfile
 import threading
 
 from tests.waiting import wait_until
-from zray.net import mailbox
-from zray.net.calls import Calls
-from zray.net.channel import Channel
-from zray.net.edges import Edges
+from zray.net import node_sockets
+from zray.net.direct_transport import Edges
+from zray.net.rpc_stream import Calls
+from zray.net.unix_stream import Channel
 from zray.protocol.ids import node_id, process_id
 from zray.protocol.limits import INBOX_MESSAGES_MAX
 
@@ -26,11 +26,11 @@ COUNT = 4 * INBOX_MESSAGES_MAX
 
 
 def test_messages_that_a_mailbox_has_no_room_for_stay_with_their_sender() -> None:
-    context = mailbox.new_context()
+    context = node_sockets.new_context()
     with tempfile.TemporaryDirectory() as directory:
-        inbox = mailbox.Inbox(context, mailbox.ipc_endpoint(directory, "node"))
+        inbox = node_sockets.Inbox(context, node_sockets.ipc_endpoint(directory, "node"))
         process = Edges(
-            mailbox.ipc_endpoint(directory, PROCESS.hex()), PROCESS, on_stuck=lambda: None
+            node_sockets.ipc_endpoint(directory, PROCESS.hex()), PROCESS, on_stuck=lambda: None
         )
         try:
             process.authorize(b"s" * 32, NODE)

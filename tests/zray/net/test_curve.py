@@ -13,7 +13,7 @@ import pytest
 import zmq
 
 from zray.errors import SecurityError
-from zray.net import key_files, roster
+from zray.net import acl, key_files
 from zray.net.curve import LINKED, ClusterKeys, Role, default_directory, make_pair
 
 
@@ -253,7 +253,7 @@ def test_a_change_reaches_others_by_the_word_of_an_authority_alone(keys, tmp_pat
 def test_who_was_revoked_elsewhere_counts_no_more_though_more_was_changed_here(keys, tmp_path):
     (key,) = keys.issue("one", Role.NODE, str(tmp_path / "one")).roster.valid_keys("one")
     keys.agree(keys.roster)
-    elsewhere = keys.roster.with_state([key], roster.KeyState.REVOKED)
+    elsewhere = keys.roster.with_state([key], acl.KeyState.REVOKED)
     for name in ("two", "three"):
         keys.issue(name, Role.NODE, str(tmp_path / name))
     assert keys.agree(elsewhere)
@@ -358,7 +358,7 @@ def test_a_name_has_one_role(keys, tmp_path):
 
 
 def test_a_list_that_is_full_forgets_those_that_count_no_more(keys, monkeypatch):
-    monkeypatch.setattr(roster, "KEYS_MAX", 5)
+    monkeypatch.setattr(acl, "KEYS_MAX", 5)
     stranger = make_pair().public
     keys.admit(stranger, Role.CLIENT, "gone")
     keys.revoke("gone")

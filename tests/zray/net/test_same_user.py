@@ -21,9 +21,9 @@ import pytest
 
 import zray
 from tests.waiting import wait_until
-from zray import current
+from zray import _global_state
 from zray._syscalls import PeerCredentials
-from zray.net import channel, mailbox
+from zray.net import node_sockets, unix_stream
 
 NOBODY = 65534
 as_root = pytest.mark.skipif(os.getuid() != 0, reason="only root can be a second user")
@@ -63,7 +63,7 @@ def folder() -> Iterator[Path]:
 
 @as_root
 def test_a_stream_of_another_user_is_closed_before_it_is_read(folder: Path) -> None:
-    listener = channel.Listener(str(folder / "s"))
+    listener = unix_stream.Listener(str(folder / "s"))
     try:
         (folder / "s").chmod(0o777)
         process = subprocess.Popen(
@@ -88,17 +88,17 @@ def test_a_stream_of_another_user_is_closed_before_it_is_read(folder: Path) -> N
 def test_the_kernel_s_word_decides(monkeypatch: pytest.MonkeyPatch) -> None:
     one, other = socket.socketpair()
     with one, other:
-        assert channel.same_user(one)
+        assert unix_stream.same_user(one)
         for uid, taken in ((os.getuid(), True), (0, True), (os.getuid() + 1, False)):
             peer = PeerCredentials(pid=1, uid=uid)
-            monkeypatch.setattr(channel, "peer_credentials", lambda _sock, peer=peer: peer)
-            assert channel.same_user(one) is taken
+            monkeypatch.setattr(unix_stream, "peer_credentials", lambda _sock, peer=peer: peer)
+            assert unix_stream.same_user(one) is taken
 
 
 @as_root
 def test_a_mailbox_takes_nothing_of_another_user(folder: Path) -> None:
-    context = mailbox.new_context()
-    inbox = mailbox.Inbox(context, f"ipc://{folder}/m")
+    context = node_sockets.new_context()
+    inbox = node_sockets.Inbox(context, f"ipc://{folder}/m")
     try:
         (folder / "m").chmod(0o777)
         for uid in (NOBODY, 0):
@@ -115,7 +115,7 @@ def test_a_mailbox_takes_nothing_of_another_user(folder: Path) -> None:
 
 def test_a_node_s_sockets_lie_in_a_folder_of_its_user_alone() -> None:
     with zray.init(num_cpus=1):
-        directory = Path(current.runtime().directory)
+        directory = Path(_global_state.runtime().directory)
         assert stat.S_IMODE(directory.stat().st_mode) == 0o700
         sockets = [each for each in directory.rglob("*") if stat.S_ISSOCK(each.lstat().st_mode)]
         assert sockets

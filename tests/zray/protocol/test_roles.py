@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from zray.protocol import link_messages, messages
-from zray.protocol.link_messages import LINK_ROWS
+from zray.protocol import messages, peer_messages
+from zray.protocol.peer_messages import LINK_ROWS
 from zray.protocol.roles import Role, may_claim
 
 
@@ -29,7 +29,7 @@ def test_every_message_of_links_says_who_may_send_it() -> None:
 
 
 @pytest.mark.parametrize(
-    "kind", [link_messages.LENT, link_messages.GCS_ANSWER, link_messages.FROM_WORKER]
+    "kind", [peer_messages.LENT, peer_messages.GCS_ANSWER, peer_messages.FROM_WORKER]
 )
 def test_who_has_no_workers_speaks_of_none(kind: int) -> None:
     assert Role.CLIENT not in LINK_ROWS[kind].senders
@@ -37,7 +37,7 @@ def test_who_has_no_workers_speaks_of_none(kind: int) -> None:
 
 @pytest.mark.parametrize(
     "kind",
-    [link_messages.CODE, link_messages.BORROW, link_messages.FOUND, messages.KILL_ACTOR],
+    [peer_messages.CODE, peer_messages.BORROW, peer_messages.FOUND, messages.KILL_ACTOR],
 )
 def test_a_gateway_ships_no_code_no_task_and_no_value(kind: int) -> None:
     assert Role.CLIENT in LINK_ROWS[kind].senders

@@ -24,7 +24,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from zray.errors import OutOfMemoryError, SerializationError
-from zray.serialization import blob, collector, reducers
+from zray.serialization import blob, contained_refs, reducers
 from zray.serialization.reducers import deregister_serializer, register_serializer
 
 
@@ -35,7 +35,7 @@ class Ref:
         self.number = number
 
     def __reduce__(self) -> tuple[Any, ...]:
-        collector.note(self)
+        contained_refs.note(self)
         return Ref, (self.number,)
 
 
@@ -350,7 +350,7 @@ def test_a_value_encoded_inside_anothers_reduce_keeps_its_refs_to_itself() -> No
     assert [len(buffer) for buffer in encoded.buffers] == [72_000, 72_008]
     assert seen
     assert all(one.refs == (inner,) and len(one.buffers) == 1 for one in seen)
-    assert not collector.open_collectors
+    assert not contained_refs.open_collectors
 
 
 def test_threads_do_not_see_each_others_refs_and_buffers() -> None:
@@ -376,7 +376,7 @@ def test_what_cannot_be_pickled_is_named_by_its_path() -> None:
     with pytest.raises(SerializationError, match=r"value\['a'\]\[1\]") as caught:
         blob.encode({"a": [1, threading.Lock()]})
     assert "lock" in str(caught.value)
-    assert not collector.open_collectors
+    assert not contained_refs.open_collectors
 
 
 def test_a_value_nested_too_deeply_is_an_error_and_not_a_crash() -> None:
@@ -397,7 +397,7 @@ def test_an_interrupt_while_pickling_passes_and_leaves_nothing_behind() -> None:
     with pytest.raises(KeyboardInterrupt):
         blob.encode([np.zeros(9000), Interrupts()])
     assert blob.encode([1]).buffers == ()
-    assert not collector.open_collectors
+    assert not contained_refs.open_collectors
 
 
 def test_a_missing_module_at_the_reader_is_a_serialization_error() -> None:

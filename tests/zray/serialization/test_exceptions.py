@@ -17,7 +17,7 @@ from urllib.error import HTTPError
 import pytest
 
 from zray.errors import ActorDiedError, SerializationError, TaskError, ZrayError
-from zray.serialization import collector
+from zray.serialization import contained_refs
 from zray.serialization.exceptions import decode_exception, encode_exception
 from zray.serialization.reducers import deregister_serializer, register_serializer
 
@@ -289,7 +289,7 @@ def test_an_exception_that_cannot_be_printed_still_arrives() -> None:
 def test_refs_in_an_exception_are_left_out() -> None:
     class Ref:
         def __reduce__(self) -> tuple[Any, ...]:
-            collector.note(self)
+            contained_refs.note(self)
             return int, (1,)
 
     error = through(raised_by(lambda: _raise(ValueError("x", Ref()))))

@@ -16,14 +16,14 @@ from typing import Any
 import pytest
 
 from zray.errors import SerializationError
-from zray.serialization import collector, functions, reducers
+from zray.serialization import contained_refs, functions, reducers
 
 
 class Ref:
     """Stands for ObjectRef."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        collector.note(self)
+        contained_refs.note(self)
         return Ref, ()
 
 
@@ -45,7 +45,7 @@ def test_equal_bytes_have_equal_ids_and_others_do_not() -> None:
 def test_refs_in_a_closure_are_reported() -> None:
     ref = Ref()
     assert functions.export(lambda: ref)[2] == [ref]
-    assert not collector.open_collectors
+    assert not contained_refs.open_collectors
 
 
 def test_a_capture_that_cannot_be_pickled_is_named() -> None:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from zray.serialization import made_anew, own_code, sources
+from zray.serialization import closure_tasks, legacy_pickles, sources
 from zray.serialization.functions import export
 
 SCALE = 2
@@ -50,16 +50,16 @@ def test_an_instance_is_created_from_a_digest(code: dict[bytes, bytes]) -> None:
         pass
 
     digest, code[digest], _refs = export(Point)
-    assert type(own_code.value_of(digest)) is own_code.class_of(digest) is Point
+    assert type(legacy_pickles.value_of(digest)) is legacy_pickles.class_of(digest) is Point
 
 
 def test_a_closure_is_created_from_a_digest(code: dict[bytes, bytes]) -> None:
     digest, code[digest], _refs = export(template())
-    assert made_anew.one_of(digest, ("SCALE",), [5], [3], (4,))(1) == (1, 3, 4, 5)
-    function = made_anew.one_of(digest, (), [])
-    made_anew._fill(function, ([3], (4,)))
+    assert closure_tasks.one_of(digest, ("SCALE",), [5], [3], (4,))(1) == (1, 3, 4, 5)
+    function = closure_tasks.one_of(digest, (), [])
+    closure_tasks._fill(function, ([3], (4,)))
     assert function(1) == (1, 3, 4, 2)
 
 
 def test_a_task_of_a_closure_runs() -> None:
-    assert made_anew.call((1, 1), ("SCALE",), template(), 3, 4, 5, 1) == (1, 3, 4, 5)
+    assert closure_tasks.call((1, 1), ("SCALE",), template(), 3, 4, 5, 1) == (1, 3, 4, 5)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from zray.store.begun_calls import BegunCalls
+from zray.store.started_calls import BegunCalls
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from zray.store.journal import (
     read_part,
     write_part,
 )
-from zray.store.past import CHECKPOINT, Past, large_checkpoint
+from zray.store.journal_reader import CHECKPOINT, Past, large_checkpoint
 
 WRITER = """
 import sys

@@ -1,6 +1,6 @@
 """The segment: shared bytes, errors instead of signals, memory given and taken back.
 
-What    Segment in this process and in forked children. tests/zray/store/test_readers.py has views.
+What    Segment in this process and in forked children. tests/zray/store/test_views.py has views.
 Never   leaves memory behind: nothing of a segment has a name.
 """
 

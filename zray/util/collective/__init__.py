@@ -1,23 +1,23 @@
 """Collective operations between actors: allreduce() and the others, with Ray's names.
 
-What    membership   groups: init_collective_group(), create_collective_group(), get_rank()
+What    group_manager   groups: init_collective_group(), create_collective_group(), get_rank()
         operations   allreduce, reduce, broadcast, allgather, reducescatter, send, recv, barrier
         types        ReduceOp, Backend
         Below them, from the floor up (P: pure):
-        lanes (P)    the memory that ranks of a node share, as arrays
-        steps (P)    each operation on a node, as steps between which its ranks meet
+        buffers (P)    the memory that ranks of a node share, as arrays
+        shm_algorithms (P)    each operation on a node, as steps between which its ranks meet
         group (P)    whether all ranks do the same, who is lost, what is said of it
-        roll (P)     who has come to what
-        reach        the arrays of other ranks, read where they lie
+        roster (P)     who has come to what
+        process_vm        the arrays of other ranks, read where they lie
         segment      that memory, and what ranks tell each other in it
-        bells        streams between ranks, which wake them and end with them
-        circle       ranks that go through steps together
-        member       one rank, from its first operation to the end of its group
-        meeting      the actor in which ranks find each other
-        bridge       the way to other nodes, through that actor and the object stores
-        joining      how all this is put together
+        wakeups        streams between ranks, which wake them and end with them
+        intra_node       ranks that go through steps together
+        communicator       one rank, from its first operation to the end of its group
+        rendezvous      the actor in which ranks find each other
+        inter_node       the way to other nodes, through that actor and the object stores
+        bootstrap      how all this is put together
         arrays       users' arrays and tensors, flat
-        ways         each operation on one node, and on several
+        algorithms         each operation on one node, and on several
 Never   sends an array to a rank of the same node.
 """
 
@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from zray.util.collective.membership import (
+from zray.util.collective.group_manager import (
     create_collective_group,
     destroy_collective_group,
     get_collective_group_size,

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from zray.util.collective.lanes import BYTES, Array
+from zray.util.collective.buffers import BYTES, Array
 
 _NUMBERS = "biufc"
 """Kinds of numpy's types that can be reduced."""

@@ -2,7 +2,7 @@
 
 What    Each takes arrays of numpy or tensors of torch, and writes its result into them. All ranks
         of a group call the same operations in the same order; send() and recv() concern two.
-Never   moves a byte: see ways.py.
+Never   moves a byte: see algorithms.py.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from zray.util.collective.arrays import Flat
-from zray.util.collective.membership import Joined, joined
+from zray.util.collective.group_manager import Joined, joined
 from zray.util.collective.types import UFUNCS, ReduceOp
 
 

@@ -16,8 +16,8 @@ from threading import Lock
 
 import numpy as np
 
-from zray.store.memory_file import PAGE_BYTES, commit, memory_file, seal
-from zray.util.collective.lanes import Lanes, Reads
+from zray.store.memfd import PAGE_BYTES, commit, memory_file, seal
+from zray.util.collective.buffers import Lanes, Reads
 
 LANE_BYTES = 1 << 20
 """A piece of an array that stays in the cache while a rank writes it and the others read it. On two

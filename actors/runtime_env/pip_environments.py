@@ -1,0 +1,281 @@
+"""Environments of packages, each made once on a machine and kept.
+
+What    Environment makes the one that a runtime_env asks for: a virtual environment in the user's
+        cache, named by what is in it, on top of the packages that the node itself has.
+Never   installs the same twice at a time, or changes what the node itself runs with.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import json
+import os
+import re
+import shutil
+import site
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import time
+from collections.abc import Mapping
+from importlib import metadata, util
+from pathlib import Path
+from typing import Any
+
+from zray.errors import RuntimeEnvSetupError
+from zray.host.archives import unpack
+from zray.host.requirements import ROOT_URL, LocalPath
+from zray.protocol.ids import JOB_VARIABLE
+from zray.protocol.runtime_env import INSTALLERS, LocalFiles, files_at
+
+_PLAIN = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]*)(?:==([A-Za-z0-9.+!]+))?")
+_COMPLETE = "complete"
+"""A file that an environment gets last."""
+_SAID_MAX = 4000
+PROBE = "from zray.actors import beginning; beginning.import_everything()"
+"""A program that fails in an interpreter in which no worker could start."""
+_DOWNLOAD = "import sys; from zray.actors import packages; packages.download(*sys.argv[1:])"
+_UNUSED_S = 30 * 24 * 3600.0
+
+
+class Environment:
+    """One environment of packages.
+
+    Args:
+        parts: of the runtime_env that it is for.
+        directory: of the node.
+    """
+
+    def __init__(self, parts: Mapping[str, Any], directory: str) -> None:
+        self._installer = next(name for name in INSTALLERS if name in parts)
+        self._given: Mapping[str, Any] = parts[self._installer]
+        self._directory = directory
+        self._home = home = home_of(directory)
+        self._local = {name: LocalFiles(*at) for name, at in self._given.get("local", {}).items()}
+        # The hash of an archive is the same in every job; the objects that hold it are not.
+        hashes = {
+            name: [each.path, files_at(each.archive)[0] if each.archive else each.fingerprint]
+            for name, each in self._local.items()
+        }
+        named = [sys.prefix, sys.version, self._installer, {**self._given, "local": hashes}]
+        digest = hashlib.blake2b(json.dumps(named, sort_keys=True).encode(), digest_size=16)
+        self._place = os.path.join(home, digest.hexdigest())
+        self.python = os.path.join(self._place, "bin", "python")
+
+    def hold(self, limit_s: float) -> int:
+        """Make it unless it is there; returns the descriptor of the lock that keeps it.
+
+        Raises RuntimeEnvSetupError with what the installer says.
+        """
+        os.makedirs(self._home, mode=0o700, exist_ok=True)
+        asked = time.time_ns()
+        lock = os.open(f"{self._place}.lock", os.O_CREAT | os.O_RDWR, 0o600)
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        if not self._is_complete():
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            try:
+                if not self._is_complete():
+                    self._make(asked, limit_s)
+            except BaseException:
+                os.close(lock)
+                raise
+            fcntl.flock(lock, fcntl.LOCK_SH)
+        os.utime(lock)
+        return lock
+
+    def _is_complete(self) -> bool:
+        return os.path.exists(os.path.join(self._place, _COMPLETE))
+
+    def _make(self, asked: int, limit_s: float) -> None:
+        failed = f"{self._place}.failed"
+        with contextlib.suppress(FileNotFoundError), open(failed, encoding="utf-8") as file:
+            # Many workers may have waited for the one install that has failed just now.
+            if os.fstat(file.fileno()).st_mtime_ns > asked:
+                raise RuntimeEnvSetupError(file.read(), option="runtime_env")
+            os.unlink(failed)
+        _remove_unused(self._home)
+        shutil.rmtree(self._place, ignore_errors=True)
+        try:
+            self._install(time.monotonic() + limit_s)
+        except RuntimeEnvSetupError as error:
+            shutil.rmtree(self._place, ignore_errors=True)
+            with open(failed, "w", encoding="utf-8") as file:
+                file.write(str(error))
+            raise
+        with open(os.path.join(self._place, _COMPLETE), "w", encoding="utf-8"):
+            pass
+
+    def _install(self, until: float) -> None:
+        uv = _uv() if self._installer == "uv" or util.find_spec("pip") is None else None
+        _make_virtual(self._place, with_pip=uv is None and util.find_spec("pip") is None)
+        for name, files in self._local.items():
+            self._link(os.path.join(self._place, name), files, until)
+        root = Path(self._place).as_uri()
+        listed = {"requirements.txt": self._given["packages"], **self._given.get("included", {})}
+        for name, lines in listed.items():
+            text = "".join(f"{line}\n" for line in lines).replace(ROOT_URL, root)
+            # Without a byte order mark, pip decodes by the locale.
+            Path(self._place, name).write_text(text, "ascii" if text.isascii() else "utf-8-sig")
+        options = [each.replace(ROOT_URL, root) for each in self._given.get("options", ())]
+        pip = [self.python, "-m", "pip", "--disable-pip-version-check", "--no-input"]
+        name, into, after = "pip", [*pip, "install"], [*pip, "check"]
+        if uv is not None:
+            name, into = "uv", [uv, "pip", "install", "--python", self.python]
+            after = [uv, "pip", "check", "--python", self.python]
+        if "version" in self._given:
+            self._run(name, [*into, f"pip{self._given['version']}"], until)
+        self._run(name, [*into, "-r", "requirements.txt", *options], until)
+        if "check" in self._given:
+            self._run(name, after, until)
+        # They may have replaced what a worker needs: then no worker could begin there.
+        self._run("a worker with them", [self.python, "-P", "-c", PROBE], until)
+
+    def _link(self, link: str, files: LocalFiles, until: float) -> None:
+        """Link to a local path of the submitter, or to a copy if this node sees other files."""
+        target = files.path
+        if not _is_here(files):
+            if not files.archive:
+                raise RuntimeEnvSetupError(
+                    f"this node lacks {files.path}, which the requirements of a runtime_env name,"
+                    f" and it could not be sent: {files.problem}",
+                    option="runtime_env",
+                )
+            target = f"{os.path.dirname(link)}.copy"
+            command = [sys.executable, "-P", "-c", _DOWNLOAD, self._directory, files.archive]
+            self._run(f"the download of {files.path}", [*command, target], until)
+            if files.is_file:
+                target = os.path.join(target, os.path.basename(files.path))
+        os.makedirs(os.path.dirname(link))
+        os.symlink(target, link)
+
+    def _run(self, name: str, command: list[str], until: float) -> None:
+        """Run an installer; what it says is for who has asked for its packages."""
+        limit_s = until - time.monotonic()
+        try:
+            done = subprocess.run(
+                command,
+                cwd=self._place,  # The rewritten requirements have paths relative to it.
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                timeout=None if limit_s == float("inf") else max(0.0, limit_s),
+                env={**os.environ, "PIP_USER": "0"},  # The user's folder is not of this one.
+                check=False,
+            )
+        except subprocess.TimeoutExpired as late:
+            why, said = "setup_timeout_seconds are over", late.stdout or b""
+        else:
+            if not done.returncode:
+                return
+            why, said = f"status {done.returncode}", done.stdout
+        packages = ", ".join(self._given["packages"])
+        raise RuntimeEnvSetupError(
+            f"the packages of a runtime_env can't be installed ({packages}): {why}. {name} says:\n"
+            + said.decode(errors="replace").strip()[-_SAID_MAX:],
+            option="runtime_env",
+        )
+
+
+def _is_here(files: LocalFiles) -> bool:
+    """Return whether this node sees the submitter's files. A build in place also sees `.git`."""
+    if not files.archive:
+        return os.path.exists(files.path)
+    try:
+        here = LocalPath(files.path, files.is_links, files.excludes)
+        return here.fingerprint() == files.fingerprint
+    except RuntimeEnvSetupError:
+        return False
+
+
+def download(directory: str, archive: str, folder: str) -> None:
+    """Unpack an archive from the object store into a new folder.
+
+    This runs as a driver in a child process, because a worker connects to its node only after its
+    packages are installed.
+    """
+    from zray import _global_state
+    from zray.client.runtime_env_upload import read
+
+    # A detached actor's archive is stored as code, which a node looks up by job.
+    details = {"for_job": os.environ[JOB_VARIABLE]}
+    runtime = _global_state.connect(
+        directory, log_to_driver=False, errors_to_driver=False, details=details
+    )
+    _global_state.set_runtime(runtime)
+    try:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            file.writelines(read(runtime, archive))
+            unpack(file, folder)
+    finally:
+        runtime.close()
+
+
+def are_there(parts: Mapping[str, Any]) -> bool:
+    """Return whether the node itself has all packages that are asked for: it needs no other one."""
+    given = next((parts[name] for name in INSTALLERS if name in parts), None)
+    if given is None:
+        return True
+    return given.keys() <= {"packages"} and all(map(_is_there, given["packages"]))
+
+
+def _is_there(requirement: str) -> bool:
+    found = _PLAIN.fullmatch(requirement)
+    if found is None:
+        return False  # The installer knows what it means.
+    try:
+        version = metadata.version(found[1])
+    except metadata.PackageNotFoundError:
+        return False
+    return found[2] in (None, version)
+
+
+def home_of(directory: str) -> str:
+    """Return where environments are kept: in the user's cache, else with the node.
+
+    Args:
+        directory: the node's.
+    """
+    cache = os.environ.get("XDG_CACHE_HOME") or os.path.join(os.path.expanduser("~"), ".cache")
+    home = os.path.abspath(os.path.join(cache, "zray", "environments"))
+    try:
+        os.makedirs(home, mode=0o700, exist_ok=True)
+    except OSError:
+        return os.path.join(directory, "environments")
+    return home if os.access(home, os.W_OK) else os.path.join(directory, "environments")
+
+
+def _uv() -> str | None:
+    beside = os.path.dirname(sys.executable)
+    return shutil.which("uv", path=os.pathsep.join((beside, os.environ.get("PATH", os.defpath))))
+
+
+def _make_virtual(place: str, *, with_pip: bool) -> None:
+    """Make a virtual environment in which the node's packages are there as well, behind its own."""
+    import venv
+
+    builder = venv.EnvBuilder(symlinks=True, with_pip=with_pip)
+    builder.create(place)
+    folders = [*site.getsitepackages()]
+    if site.ENABLE_USER_SITE:
+        folders.append(site.getusersitepackages())
+    packages = sysconfig.get_path("purelib", "venv", {"base": place, "platbase": place})
+    own = os.path.join(packages, "_node.pth")
+    with open(own, "w", encoding="utf-8") as file:
+        file.writelines(f"import site; site.addsitedir({folder!r})\n" for folder in folders)
+
+
+def _remove_unused(home: str) -> None:
+    """Remove environments that nobody has begun a worker with for a month."""
+    for name in os.listdir(home):
+        path = os.path.join(home, name)
+        with contextlib.suppress(OSError):  # Another node may be at it, or uses it.
+            if name.endswith(".lock") and time.time() - os.stat(path).st_mtime > _UNUSED_S:
+                lock = os.open(path, os.O_RDWR)
+                try:
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    shutil.rmtree(path.removesuffix(".lock"))
+                finally:
+                    os.close(lock)

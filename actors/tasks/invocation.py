@@ -1,0 +1,146 @@
+"""One task: its arguments, the call of its function, its outcomes.
+
+What    TaskCalls catch what user code raises, and call again where the options say so.
+Never   let an exception of user code end the worker (sys.exit and crashes aside), or decide which
+        task runs next.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from zray.client.core_worker import STREAMING
+from zray.client.task_context import Execution
+from zray.protocol.cancelled import task_cancelled
+from zray.protocol.ids import return_number
+
+from ..multiple_returns import parts_of
+from ..process.worker_process import Worker
+from ..work_queue import TaskClass
+from .cancellation import invoke, is_of_cancel
+
+
+class WorkerExitError(BaseException):
+    """A task has called sys.exit(): the worker ends, as if it had crashed."""
+
+    def __init__(self, code: object) -> None:
+        super().__init__(code)
+        self.status = code if isinstance(code, int) else 0 if code is None else 1
+        # Its last words: they reach who asked for the task.
+        sys.stderr.write(f"SystemExit: {0 if code is None else code}\n")
+
+
+class TaskCalls:
+    """Those of one worker, in its main thread.
+
+    Args:
+        workplace: of the worker.
+    """
+
+    def __init__(self, workplace: Worker) -> None:
+        self.workplace = workplace
+        self.values = workplace.values
+        self._yielded: list[Any] = []
+        """By the generator that runs, of a task with several returns."""
+
+    def run_one(self, running: Execution, task_class: TaskClass, data: bytes) -> bytes:
+        """Run a task of one return."""
+        try:
+            args, kwargs = self.values.load_arguments(data, task_class.writable)
+            if task_class.retry_types is None:
+                value = invoke(task_class.function, args, kwargs)
+            else:
+                value = self._retrying(running, task_class, data, args, kwargs)
+            return self.values.make_outcome(value, running.client, running.number)
+        except BaseException as error:
+            return self.failed(running, error)
+
+    def _retrying(
+        self,
+        running: Execution,
+        task_class: TaskClass,
+        data: bytes,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> Any:
+        """Call again where it raises one of retry_exceptions; the last error stands."""
+        attempts, retry_types = task_class.retries, task_class.retry_types
+        assert isinstance(retry_types, tuple)
+        while True:
+            try:
+                return self._call(running, task_class, args, kwargs)
+            except retry_types:
+                if attempts == 0 or running.is_cancelled:
+                    raise
+            attempts -= 1 if attempts > 0 else 0
+            # Fresh ones: the failed try may have changed its arguments.
+            args, kwargs = self.values.load_arguments(data, task_class.writable)
+
+    def _call(
+        self,
+        running: Execution,
+        task_class: TaskClass,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> Any:
+        value = invoke(task_class.function, args, kwargs)
+        returns = task_class.returns
+        work = self.values.work
+        if returns == STREAMING and work is not None and work.again:
+            last = work.again - 1
+            return self.workplace.streams.run_again(value, running.client, running.number, last)
+        if returns == STREAMING:
+            return self.workplace.streams.run(
+                value, running.client, running.number, task_class.backlog
+            )
+        if returns <= 1:
+            return value
+        self._yielded = []
+        return parts_of(value, returns, f"task {running.name}", yielded=self._yielded)
+
+    def run_many(self, running: Execution, task_class: TaskClass, data: bytes) -> list[bytes]:
+        """Run a task of none, several, or streamed returns."""
+        returns = task_class.returns
+        client, number = running.client, running.number
+        self._yielded = []
+        value: Any = self._yielded
+        failed: list[bytes] = []
+        try:
+            args, kwargs = self.values.load_arguments(data, task_class.writable)
+            if task_class.retry_types is None:
+                value = self._call(running, task_class, args, kwargs)
+            else:
+                value = self._retrying(running, task_class, data, args, kwargs)
+        except BaseException as error:
+            value = self._yielded
+            failed = [self.failed(running, error)] * (max(1, returns) - len(value))
+        if returns <= 0:
+            value = None if returns == 0 else value
+            return failed or [self.values.make_outcome(value, client, number)]
+        return [
+            self.part(running, part, return_number(number, index))
+            for index, part in enumerate(value)
+        ] + failed
+
+    def part(self, running: Execution, value: Any, number: int) -> bytes:
+        """One of several returns: one that can't be pickled does not spoil the others."""
+        try:
+            return self.values.make_outcome(value, running.client, number)
+        except BaseException as error:
+            return self.failed(running, error)
+
+    # -- what goes wrong ---------------------------------------------------------------------------
+
+    def failed(self, running: Execution, error: BaseException) -> bytes:
+        """Return the outcome of the running task, which has raised; or end the worker."""
+        if isinstance(error, SystemExit):
+            raise WorkerExitError(error.code)
+        if running.is_cancelled and is_of_cancel(error):
+            return self.cancelled(running.name, running.client, running.at(), had_begun=True)
+        return self.values.make_error(error, running.name)
+
+    def cancelled(self, name: str, client: bytes, number: int, *, had_begun: bool = False) -> bytes:
+        """Return the outcome of a task that was cancelled."""
+        error = task_cancelled(f"task {name} was cancelled", client, number, had_begun=had_begun)
+        return self.values.make_error(error, name)

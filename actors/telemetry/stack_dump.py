@@ -1,0 +1,157 @@
+"""What runs in this worker and what waits in it, for people who ask.
+
+What    Read from the frames of its threads and from its queues, when somebody asks: a run costs
+        nothing for it. Tasks and calls of actors, since when, and their stacks.
+Never   runs user code or waits for a thread that does.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from operator import attrgetter
+from types import FrameType
+from typing import Any
+
+from zray.client.debug_state import ROWS_MAX, awaited, fold_rows, stack_of
+from zray.client.task_context import Execution
+from zray.protocol.ids import object_id
+from zray.protocol.method_names import name_of
+from zray.session.debug_state import folded
+
+from ..execution_context import Workplace
+from ..methods.actor_executor import ActorRunner
+from ..methods.call_executor import CallRunner
+from ..tasks.task_executor import TaskRunner
+from ..work_queue import ActorCall, ActorStart, TaskRange
+
+_TASK_CODES = (
+    TaskRunner._step_calls.__code__,
+    TaskRunner._step_map.__code__,
+    TaskRunner._run_single.__code__,
+)
+_CALL_CODE = CallRunner.execute.__code__
+_INIT_CODE = ActorRunner._make.__code__
+_READ_S = 0.2
+"""The time for reading the inbox: the node waits for the answer for PROCESS_STATE_S."""
+
+
+class Running:
+    """What one worker has to say of its work.
+
+    Args:
+        workplace: of this worker.
+        actors: that live in it.
+    """
+
+    def __init__(self, workplace: Workplace, actors: ActorRunner) -> None:
+        self._workplace = workplace
+        self._actors = actors
+
+    def details(self, threads: dict[int, FrameType], stacks: bool) -> dict[str, Any]:
+        """Return what runs and what waits (the background thread calls it).
+
+        Args:
+            threads: the innermost frame of each thread.
+            stacks: whether to say where each run is.
+        """
+        # What lies unread in the inbox waits as well.
+        runtime, until = self._workplace.runtime, time.monotonic() + _READ_S
+        while not runtime.read_pending(ROWS_MAX) and time.monotonic() < until:
+            continue
+        running: list[dict[str, Any]] = []
+        for frame in threads.values():
+            running.extend(self._of_thread(frame, stacks))
+        running.extend(self._of_loop(stacks))
+        queued = self._queued()
+        return {
+            "running": fold_rows(running, ROWS_MAX, ("name", "actor")),
+            "queued": queued,
+            "queued_count": sum(row["count"] for row in queued),
+            "unread": self._workplace.outbound.stalled()[:ROWS_MAX],
+        }
+
+    # -- what runs -------------------------------------------------------------------------------
+
+    def _of_thread(self, frame: FrameType, stacks: bool) -> Iterator[dict[str, Any]]:
+        """Yield what a thread runs: at most one task or call, the innermost."""
+        innermost: FrameType | None = frame
+        while frame is not None:
+            code = frame.f_code
+            if code is _CALL_CODE or code in _TASK_CODES or code is _INIT_CODE:
+                row = self._of_frame(code, frame.f_locals)
+                if row is not None:
+                    if stacks:
+                        row["stack"] = stack_of(innermost)
+                        row["waits_for"] = awaited(self._workplace.runtime, innermost)
+                    yield row
+                return
+            if frame.f_back is None:
+                return
+            frame = frame.f_back
+
+    def _of_frame(self, code: Any, found: dict[str, Any]) -> dict[str, Any] | None:
+        running = found.get("running")
+        now = time.monotonic()
+        if code in _TASK_CODES:
+            step, work = found.get("step"), found["work"]
+            began = found["started"] if step is None else step.started
+            return _run(found["running"], now - began, direct=work.direct)
+        if code is _INIT_CODE:
+            start = found["start"]
+            instance = found["instance"].running
+            return {**_run(instance, None, direct=True), "task": start.actor, "actor": start.actor}
+        if not isinstance(running, Execution):
+            return None  # It is about to begin.
+        stretch, began = found.get("stretch"), found.get("began", 0.0)
+        since = stretch.began if stretch is not None and stretch.count else began
+        return _run(running, now - since if since else None, direct=True)
+
+    def _of_loop(self, stacks: bool) -> Iterator[dict[str, Any]]:
+        for task, execution in [run for loop in self._actors.loops() for run in loop.runs()]:
+            row = _run(execution, None, direct=True)
+            if stacks:
+                frames = task.get_stack()
+                row["stack"] = [line for frame in frames for line in stack_of(frame)[-1:]]
+                row["waits_for"] = []
+            yield row
+
+    # -- what waits ------------------------------------------------------------------------------
+
+    def _queued(self) -> list[dict[str, Any]]:
+        actors = self._actors
+        names = {actor: each.class_name for actor, each in list(actors.instances.items())}
+        rows: list[dict[str, Any]] = []
+        queue = self._workplace.queue
+        items = list(queue.items)
+        for item in (queue.running, *(each for each in items if type(each) is not ActorCall)):
+            if type(item) is TaskRange and item.direct:
+                low, high = item.next, item.high
+                if low < high:
+                    row = {"task": object_id(item.client, item.first + low), "actor": b""}
+                    rows.append({**row, "name": item.name_of(low), "count": high - low})
+            elif type(item) is ActorStart:
+                name = f"{item.details['class']}.__init__"
+                rows.append({"task": item.actor, "name": name, "actor": item.actor, "count": 1})
+        calls = [each for each in items if type(each) is ActorCall] + actors.waiting_calls()
+        kind_of = attrgetter("actor", "method")
+        return rows + folded(calls, ROWS_MAX, lambda call: _waiting(call, names), kind_of)
+
+
+def _run(running: Execution, since_s: float | None, *, direct: bool) -> dict[str, Any]:
+    return {
+        "task": running.task_id,
+        "name": running.name,
+        "actor": running.place.actor_id,
+        "since_s": since_s,
+        "direct": direct,
+    }
+
+
+def _waiting(call: ActorCall, names: dict[bytes, str]) -> dict[str, Any]:
+    return {
+        "task": object_id(call.client, call.number),
+        "name": f"{names.get(call.actor, '?')}.{name_of(call.method)}",
+        "actor": call.actor,
+        "since_s": None if call.since is None else time.monotonic() - call.since,
+    }

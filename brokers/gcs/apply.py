@@ -1,0 +1,567 @@
+"""What each command of the GCS does to the tables: one pure function a command.
+
+What    A rule (state, fields, now) -> (result, writes) reads what the commands before it have left
+        and returns; whoever runs it makes the writes. The same commands in the same order give
+        the same results and writes anywhere: the time comes with the command, nothing is random.
+Never   reads a clock, draws a random number, keeps anything between two commands.
+Spec    docs/explanation/architecture.md, "The GCS and lineage".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from hashlib import blake2b
+from typing import Any
+
+from zray.errors import GcsError
+from zray.protocol.packing import packb, unpackb
+
+from ..raft.configuration import Group, Member, foreign, goes_on
+from ..storage.store import Change, Delete, Entry, Put, Snapshot, State, Write
+from . import code_gc
+from .apply_deaths import (
+    INCARNATIONS,
+    Applied,
+    actor_writes,
+    end_of_node,
+    is_dead,
+    name_key,
+    names_free,
+    node_ends,
+    prune,
+    record_of,
+    session_end,
+)
+from .records import ActorRecord, JobRecord, LeaseSettings, NodeRecord
+
+ANSWER_BYTES_MAX = 1 << 20
+"""Largest answer of a write, which is remembered, and of one page of a read."""
+
+VOTERS_TABLE, VOTERS_KEY = "voters", b"group"
+"""The row that holds the Raft configuration."""
+CHUNK_BYTES_MAX = 1 << 20
+"""Of the code of a function: what one message may carry without holding up those behind it."""
+
+FUNCTION_CHUNKS_MAX = 100
+_READ_STEP = 64
+_DROP_STEP = 8
+_LEASE_SETTINGS = ("settings", b"leases")
+"""The table and the key of the cluster's LeaseSettings."""
+OF_GROUP = frozenset(("VOTER_ADD", "VOTER_REMOVE", "VOTERS_SET"))
+"""Commands that change who votes."""
+
+Rule = Callable[[State, Any, float], Applied]
+
+
+# ----------------------------------------------------------------------------------------- nodes
+
+
+def _nothing(_state: State, _fields: Any, _now: float) -> Applied:
+    return None, []
+
+
+def _refused(_state: State, fields: Any, _now: float) -> Applied:
+    raise GcsError(fields[0])
+
+
+def group_in(changes: Iterable[Change]) -> Group | None:
+    """Return the Raft configuration that these changes write, or None if they write none."""
+    packed = [change.value for change in changes if change.table == VOTERS_TABLE]
+    return Group.unpack(packed[-1]) if packed and packed[-1] is not None else None
+
+
+def group_of(state: State) -> Group:
+    """Return who votes, and who follows."""
+    entry = state.get(VOTERS_TABLE, VOTERS_KEY)
+    return Group() if entry is None else Group.unpack(entry.value)
+
+
+def _voter_add(state: State, fields: Any, _now: float) -> Applied:
+    voter_id, address = fields
+    group = group_of(state)
+    votes = voter_id in group.voters
+    is_new = voter_id not in group.addresses
+    if group.addresses.get(voter_id) == address:
+        return False, []
+    changed = group.with_member(Member(voter_id, address, votes=votes))
+    return is_new, [Put(VOTERS_TABLE, VOTERS_KEY, changed.pack())]
+
+
+def _voter_remove(state: State, fields: Any, _now: float) -> Applied:
+    group = group_of(state)
+    if group.voters == {fields[0]}:
+        raise GcsError("the last voter stays: without it nothing could be written any more")
+    if fields[0] not in group.addresses:
+        return False, []
+    return True, [Put(VOTERS_TABLE, VOTERS_KEY, group.without(fields[0]).pack())]
+
+
+def _voters_set(state: State, fields: Any, _now: float) -> Applied:
+    """Make a change of the group that was worked out already, unless it is another one by now."""
+    before, after = fields
+    if group_of(state).pack() != before:
+        return False, []
+    return True, [Put(VOTERS_TABLE, VOTERS_KEY, after)]
+
+
+def _leases_of(state: State) -> LeaseSettings:
+    return record_of(state, *_LEASE_SETTINGS, LeaseSettings) or LeaseSettings()
+
+
+def _lease_settings(state: State, fields: Any, _now: float) -> Applied:
+    """Store the settings that a head was started with; check those of any other node."""
+    given, is_head = fields
+    current = _leases_of(state)
+    wanted = replace(current, **given)
+    if wanted == current:
+        return False, []
+    if not is_head:
+        raise GcsError(
+            f"the cluster has lease_s={current.lease_s:g} and grace_s={current.grace_s:g}, and this"
+            f" node asks for lease_s={wanted.lease_s:g} and grace_s={wanted.grace_s:g}: leave both"
+            " out to use the cluster's values, or restart the head with the new values first"
+        )
+    return True, [Put(*_LEASE_SETTINGS, wanted.pack())]
+
+
+def _join(state: State, fields: Any, now: float) -> Applied:
+    node_id, addresses, resources, labels, host, pid, role = fields
+    former = record_of(state, "nodes", node_id, NodeRecord)
+    if former is not None and former.role != role:
+        raise GcsError(f"{node_id.hex()} is the id of a {former.role}: a {role} can't take it")
+    addresses = dict(addresses)
+    own, clusters = bytes.fromhex(addresses.pop("cluster", "")), group_of(state).clusters
+    if own and not goes_on(clusters, [own]):
+        raise GcsError(foreign(clusters, [own]))
+    before = state.get(INCARNATIONS, node_id)
+    incarnation = 1 if before is None else int.from_bytes(before.value, "big") + 1
+    # A node that joins again without having died may still hold the lease it had.
+    leases = _leases_of(state) if former is None or former.state == "dead" else former
+    record = NodeRecord(
+        node_id=node_id,
+        addresses=addresses,
+        resources=resources,
+        labels=labels,
+        host=host,
+        pid=pid,
+        started_at=now,
+        incarnation=incarnation,
+        role=role,
+        inherited=() if former is None or former.state == "dead" else former.inherited,
+        lease_s=leases.lease_s,
+        grace_s=leases.grace_s,
+    )
+    return incarnation, [
+        Put(INCARNATIONS, node_id, incarnation.to_bytes(8, "big")),
+        Put("nodes", node_id, record.pack()),
+    ]
+
+
+def _successor(state: State, fields: Any, _now: float) -> Applied:
+    node_id, incarnation, successor = fields
+    node = record_of(state, "nodes", node_id, NodeRecord)
+    if node is None or node.state == "dead" or node.incarnation != incarnation:
+        return False, []
+    return True, [Put("nodes", node_id, replace(node, successor=successor).pack())]
+
+
+def _leave(state: State, fields: Any, now: float) -> Applied:
+    return end_of_node(state, fields[0], fields[1], "its node has left", now)
+
+
+def _node_died(state: State, fields: Any, now: float) -> Applied:
+    return end_of_node(state, fields[0], fields[1], f"its node died: {fields[2]}", now)
+
+
+# ---------------------------------------------------------------------------------------- actors
+
+
+def _actor_register(state: State, fields: Any, _now: float) -> Applied:
+    record = ActorRecord(**fields[0])
+    if state.get("actors", record.actor_id) is not None:
+        return None, []
+    writes: list[Write] = [Put("actors", record.actor_id, record.pack())]
+    if record.name:
+        place = name_key(record.namespace, record.name)
+        claim = state.get("names", place)
+        if claim is not None and claim.value != record.actor_id:
+            return b"" if is_dead(state, claim.value) else claim.value, []
+        writes.append(Put("names", place, record.actor_id))
+    return None, writes
+
+
+def _actor_update(state: State, fields: Any, _now: float) -> Applied:
+    actor_id, changes = fields
+    record = record_of(state, "actors", actor_id, ActorRecord)
+    if record is None:
+        raise GcsError(f"actor {actor_id.hex()} is not registered; register it first")
+    if record.state == "dead":
+        if changes.get("state") == "dead":
+            return "dead", []  # The first cause of death stands.
+        raise GcsError(f"actor {actor_id.hex()} is dead and cannot change any more")
+    updated = replace(record, **changes)
+    return updated.state, actor_writes(state, updated)
+
+
+def _actor_end(state: State, fields: Any, _now: float) -> Applied:
+    actor_id, keeps_name = fields
+    record = record_of(state, "actors", actor_id, ActorRecord)
+    if record is None:
+        raise GcsError(f"actor {actor_id.hex()} is not registered; register it first")
+    if record.state == "dead":
+        return False, []
+    return True, actor_writes(state, replace(record, state="dead"), keeps_name=keeps_name)
+
+
+def _actor_lookup(state: State, fields: Any, _now: float) -> Applied:
+    entry = state.get("actors", fields[0])
+    return None if entry is None else entry.value, []
+
+
+def _actor_list(state: State, fields: Any, _now: float) -> Applied:
+    wanted_state, job_id, limit, after = fields
+    page = _page_of(state, "actors", b"", limit, after)
+    records = []
+    for _, entry in page.entries:
+        record = ActorRecord.unpack(entry.value)
+        if wanted_state in (None, record.state) and job_id in (None, record.job_id):
+            records.append(entry.value)
+    return [records, page.entries[-1][0] if page.more else None], []
+
+
+# ------------------------------------------------------------------------------- names and jobs
+
+
+def _name_claim(state: State, fields: Any, _now: float) -> Applied:
+    namespace, name, holder = fields
+    place = name_key(namespace, name)
+    claim = state.get("names", place)
+    if claim is not None:
+        return (None if claim.value == holder else claim.value), []
+    return None, [Put("names", place, holder)]
+
+
+def _name_release(state: State, fields: Any, _now: float) -> Applied:
+    namespace, name, holder = fields
+    place = name_key(namespace, name)
+    claim = state.get("names", place)
+    if claim is None or claim.value != holder:
+        return False, []
+    return True, [Delete("names", place)]
+
+
+def _name_lookup(state: State, fields: Any, _now: float) -> Applied:
+    entry = state.get("names", name_key(*fields))
+    return None if entry is None or is_dead(state, entry.value) else entry.value, []
+
+
+def _name_list(state: State, fields: Any, _now: float) -> Applied:
+    namespace, limit, after = fields
+    prefix = b"" if namespace is None else name_key(namespace, "")
+    page = _page_of(state, "names", prefix, limit, after)
+    rows = []
+    for key, entry in page.entries:
+        if not is_dead(state, entry.value):
+            space, _, name = key.decode().partition("\0")
+            rows.append([space, name, entry.value])
+    return [rows, page.entries[-1][0] if page.more else None], []
+
+
+def _job_start(state: State, fields: Any, _now: float) -> Applied:
+    record = JobRecord(**fields[0])
+    if state.get("jobs", record.job_id) is not None:
+        return False, []
+    return True, [Put("jobs", record.job_id, record.pack())]
+
+
+def _job_finish(state: State, fields: Any, _now: float) -> Applied:
+    job_id, how, ended_at, message = fields
+    record = record_of(state, "jobs", job_id, JobRecord)
+    if record is None:
+        raise GcsError(f"job {job_id.hex()} is not known; start it first")
+    if record.state != "running":
+        return record.state, []  # A job keeps its first end.
+    ended = replace(record, state=how, ended_at=ended_at, message=message)
+    return how, [Put("jobs", job_id, ended.pack())]
+
+
+# ------------------------------------------------------------------------------------- functions
+
+
+def _job_list(state: State, fields: Any, _now: float) -> Applied:
+    return _record_list(state, "jobs", fields)
+
+
+def _node_list(state: State, fields: Any, _now: float) -> Applied:
+    return _record_list(state, "nodes", fields)
+
+
+def _record_list(state: State, table: str, fields: Any) -> Applied:
+    page = _page_of(state, table, b"", *fields)
+    records = [entry.value for _, entry in page.entries]
+    return [records, page.entries[-1][0] if page.more else None], []
+
+
+def _function_chunk(state: State, fields: Any, _now: float) -> Applied:
+    name, index, chunk = fields
+    if not 0 < index < FUNCTION_CHUNKS_MAX:
+        raise GcsError(
+            f"chunk {index} of a function is refused: chunks after the first are numbered from 1 "
+            f"to {FUNCTION_CHUNKS_MAX - 1}; put the data into the object store and pass its ref"
+        )
+    place = name + index.to_bytes(2, "big")
+    before = state.get("functions", place)
+    # What a function is made of never changes once it is there; before that, the last put counts.
+    if (before is not None and before.value == chunk) or state.get("functions", name):
+        return False, []
+    writes: list[Write] = [Put("functions", place, chunk)]
+    if state.get("unfinished", name) is None:
+        writes.append(Put("unfinished", name, b""))
+    return True, writes
+
+
+def function_commands(name: bytes, code: bytes) -> list[tuple[str, tuple[Any, ...]]]:
+    """Return the commands that put the code of a function, by its hash: its first chunk last."""
+    chunks = [code[at : at + CHUNK_BYTES_MAX] for at in range(0, len(code), CHUNK_BYTES_MAX)]
+    return [
+        *(("FUNCTION_CHUNK", (name, index, chunk)) for index, chunk in enumerate(chunks[1:], 1)),
+        ("FUNCTION_PUT", (name, len(code), chunks[0] if chunks else b"")),
+    ]
+
+
+def _function_put(state: State, fields: Any, _now: float) -> Applied:
+    """Make a function visible, once all its chunks are there and have the hash they should."""
+    name, code_bytes, first = fields
+    if state.get("functions", name) is not None:
+        return False, []
+    digest = blake2b(first, digest_size=16)
+    found = len(first)
+    count = max(1, -(-code_bytes // CHUNK_BYTES_MAX))
+    for index in range(1, min(count, FUNCTION_CHUNKS_MAX)):
+        entry = state.get("functions", name + index.to_bytes(2, "big"))
+        if entry is None:
+            raise GcsError(f"chunk {index} of function {name.hex()} is missing; put it first")
+        digest.update(entry.value)
+        found += len(entry.value)
+    if found != code_bytes or digest.digest() != name:
+        raise GcsError(
+            f"{found} bytes of code do not have the hash {name.hex()} of {code_bytes} bytes; put "
+            "all its chunks again"
+        )
+    writes: list[Write] = [Put("functions", name, packb([1, code_bytes, first]))]
+    if state.get("unfinished", name) is not None:
+        places = [name + index.to_bytes(2, "big") for index in range(count, FUNCTION_CHUNKS_MAX)]
+        writes += [Delete("functions", place) for place in places]
+        writes.append(Delete("unfinished", name))
+    return True, writes
+
+
+def _function_drop(state: State, fields: Any, _now: float) -> Applied:
+    """Forget chunks whose function was never finished: who sent them has died.
+
+    Returns the fields to go on with, or None: some chunks at a time, as they are large.
+    """
+    (names,) = fields
+    if state.get("unfinished", names[0]) is not None:
+        page = state.scan("functions", names[0], _DROP_STEP)
+        writes: list[Write] = [Delete("functions", place) for place, _entry in page.entries]
+        if page.more:
+            return fields, writes
+        writes.append(Delete("unfinished", names[0]))
+    else:
+        writes = []
+    return (names[1:],) if names[1:] else None, writes
+
+
+def _function_get(state: State, fields: Any, _now: float) -> Applied:
+    name, index = fields
+    entry = state.get("functions", name)
+    if entry is None:
+        return None, []
+    _schema, code_bytes, chunk = unpackb(entry.value)
+    if index:
+        part = state.get("functions", name + index.to_bytes(2, "big"))
+        if part is None:
+            raise GcsError(f"function {name.hex()} of {code_bytes} bytes has no chunk {index}")
+        chunk = part.value
+    return [code_bytes, chunk], []
+
+
+def _function_exists(state: State, fields: Any, _now: float) -> Applied:
+    return state.get("functions", fields[0]) is not None, []
+
+
+# ---------------------------------------------------------------------------- key-value and more
+
+
+def _kv_key(namespace: str, key: bytes) -> bytes:
+    if "\0" in namespace:
+        raise GcsError("a namespace with a zero character is refused; leave it out")
+    return namespace.encode() + b"\0" + key
+
+
+def _kv_put(state: State, fields: Any, _now: float) -> Applied:
+    namespace, key, value, overwrite = fields
+    place = _kv_key(namespace, key)
+    is_new = state.get("kv", place) is None
+    return is_new, [Put("kv", place, value)] if is_new or overwrite else []
+
+
+def _kv_get(state: State, fields: Any, _now: float) -> Applied:
+    entry = state.get("kv", _kv_key(*fields))
+    return None if entry is None else entry.value, []
+
+
+def _kv_exists(state: State, fields: Any, _now: float) -> Applied:
+    return state.get("kv", _kv_key(*fields)) is not None, []
+
+
+def _kv_delete(state: State, fields: Any, _now: float) -> Applied:
+    place = _kv_key(*fields)
+    if state.get("kv", place) is None:
+        return False, []
+    return True, [Delete("kv", place)]
+
+
+def _kv_keys(state: State, fields: Any, _now: float) -> Applied:
+    namespace, prefix, limit, after = fields
+    skip = len(_kv_key(namespace, b""))
+    place = _kv_key(namespace, after) if after else b""
+    page = _page_of(state, "kv", _kv_key(namespace, prefix), limit, place)
+    keys = [key[skip:] for key, _ in page.entries]
+    if page.more and not keys[-1]:
+        # To go on after the empty key would be to begin anew.
+        page = _page_of(state, "kv", _kv_key(namespace, prefix), limit, page.entries[-1][0])
+        keys += [key[skip:] for key, _ in page.entries]
+    return [keys, keys[-1] if page.more else None], []
+
+
+def _get(state: State, fields: Any, _now: float) -> Applied:
+    entry = state.get(*fields)
+    return None if entry is None else _row_of(entry), []
+
+
+def _row_of(entry: Entry) -> list[Any]:
+    return [entry.value, entry.create_revision, entry.modify_revision]
+
+
+def _range(state: State, fields: Any, _now: float) -> Applied:
+    table, prefix, limit, after = fields
+    page = _page_of(state, table, prefix, limit, after)
+    rows = [
+        [key, entry.value, entry.create_revision, entry.modify_revision]
+        for key, entry in page.entries
+    ]
+    return [page.revision, rows, page.more], []
+
+
+def _page_of(state: State, table: str, prefix: bytes, limit: int, after: bytes) -> Snapshot:
+    """Return entries up to `limit` and up to the bytes of one answer, at least one.
+
+    The revision is that of the first step: watched from there, nothing is missed.
+    """
+    entries: list[tuple[bytes, Entry]] = []
+    size = 0
+    revision: int | None = None
+    while True:
+        step = state.scan(table, prefix, min(_READ_STEP, limit - len(entries)), after=after)
+        revision = step.revision if revision is None else revision
+        for key, entry in step.entries:
+            size += len(key) + len(entry.value)
+            if entries and size > ANSWER_BYTES_MAX:
+                return Snapshot(revision, tuple(entries), more=True)
+            entries.append((key, entry))
+        if not step.more or len(entries) >= limit:
+            return Snapshot(revision, tuple(entries), more=step.more)
+        after = entries[-1][0]
+
+
+def _transact(state: State, fields: Any, _now: float) -> Applied:
+    compare, *branches = fields
+    for branch in branches:
+        if len({(table, key) for _kind, table, key, *_value in branch}) < len(branch):
+            raise GcsError("a transaction that names one key twice is refused: merge the two")
+    holds = all([_holds(state, *row) for row in compare])  # A list: each of them is checked.
+    writes: list[Write] = []
+    found: list[list[Any] | None] = []
+    for kind, table, key, *value in branches[0 if holds else 1]:
+        if kind == "put":
+            writes.append(Put(table, key, value[0]))
+        elif kind == "delete":
+            writes.append(Delete(table, key))
+        else:
+            entry = state.get(table, key)
+            found.append(None if entry is None else _row_of(entry))
+    if sum(len(item[0]) for item in found if item) > ANSWER_BYTES_MAX:
+        raise GcsError(
+            f"a transaction that reads more than {ANSWER_BYTES_MAX} bytes is refused: its answer "
+            "is kept until it has arrived; read large values with GET"
+        )
+    return [holds, found], writes
+
+
+_OPERANDS = {"exists": type(None), "missing": type(None), "value": bytes, "revision": int}
+"""What each comparison compares a key with: the bytes that it must hold, or the revision of its
+last change (0: the key is missing)."""
+
+
+def _holds(state: State, table: str, key: bytes, how: str, operand: Any) -> bool:
+    if type(operand) is not _OPERANDS[how]:
+        raise GcsError(
+            f"comparison {how!r} with {type(operand).__name__} is refused: say exists or missing "
+            "without operand, value with bytes or revision with int"
+        )
+    entry = state.get(table, key)
+    if how == "revision":
+        return bool((0 if entry is None else entry.modify_revision) == operand)
+    if how == "value":
+        return entry is not None and bool(entry.value == operand)
+    return (entry is not None) == (how == "exists")
+
+
+RULES: dict[str, Rule] = {
+    "SESSION_OPEN": _nothing,
+    "NOOP": _nothing,
+    "REFUSED": _refused,
+    "LEASE_SETTINGS": _lease_settings,
+    "JOIN": _join,
+    "LEAVE": _leave,
+    "SUCCESSOR": _successor,
+    "NODE_DIED": _node_died,
+    "NODE_ENDS": node_ends,
+    "NAMES_FREE": names_free,
+    "PRUNE": prune,
+    "SESSION_END": session_end,
+    "ACTOR_REGISTER": _actor_register,
+    "ACTOR_UPDATE": _actor_update,
+    "ACTOR_END": _actor_end,
+    "ACTOR_LOOKUP": _actor_lookup,
+    "ACTOR_LIST": _actor_list,
+    "JOB_START": _job_start,
+    "JOB_FINISH": _job_finish,
+    "JOB_LIST": _job_list,
+    "NODE_LIST": _node_list,
+    "FUNCTION_CHUNK": _function_chunk,
+    "FUNCTION_PUT": _function_put,
+    "FUNCTION_DROP": _function_drop,
+    "CODE_COLLECT": code_gc.collect,
+    "FUNCTION_GET": _function_get,
+    "FUNCTION_EXISTS": _function_exists,
+    "KV_PUT": _kv_put,
+    "KV_DELETE": _kv_delete,
+    "KV_GET": _kv_get,
+    "KV_EXISTS": _kv_exists,
+    "KV_KEYS": _kv_keys,
+    "NAME_CLAIM": _name_claim,
+    "NAME_RELEASE": _name_release,
+    "NAME_LOOKUP": _name_lookup,
+    "NAME_LIST": _name_list,
+    "VOTER_ADD": _voter_add,
+    "VOTER_REMOVE": _voter_remove,
+    "VOTERS_SET": _voters_set,
+    "TRANSACT": _transact,
+    "GET": _get,
+    "RANGE": _range,
+}
+"""The rule of each command that is about the tables, by its name."""

@@ -1,0 +1,76 @@
+"""Fate sharing with actors: ends the actors, groups and workers that belong to a dead actor.
+
+A detached actor owns what it creates, as a driver does (brokers/processes/jobs.py). That may be on
+any node, so each node watches the owners of its own work. A watch follows the owner through a
+failover of its node, and also reports an owner that had died before the watch began.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from zray.protocol.ids import ActorId, NodeId
+
+from ..actor_manager.manager import Dispatcher
+from ..actor_manager.subscriptions import ActorWatchers
+from ..processes.jobs import SHARED_HOST, ends_with, is_actor_id
+from ..processes.registry import Process
+from ..scheduling.scheduler import Scheduler
+
+
+class Owners:
+    """The actors that own something on one node.
+
+    Args:
+        node: this one.
+        scheduler: knows the environment of each worker.
+        dispatcher: has the actors whose home is this node.
+        on_end: called with an owner, in hex, that is dead.
+    """
+
+    def __init__(
+        self,
+        node: NodeId,
+        scheduler: Scheduler,
+        dispatcher: Dispatcher,
+        on_end: Callable[[str], None],
+    ) -> None:
+        self._node = node
+        self._scheduler = scheduler
+        self._dispatcher = dispatcher
+        self._on_end = on_end
+        self._watched: set[ActorId] = set()
+        self.watchers: ActorWatchers | None = None
+        """Set where there may be other nodes."""
+
+    def of(self, process: Process, creator: ActorId = b"") -> str:
+        """Return the owner of what a process creates, in hex, and watch that owner.
+
+        Args:
+            process: a driver or a worker of this node.
+            creator: the actor that runs there. It is needed only where actors share the worker.
+        """
+        worker = self._scheduler.workers.get(process.identity)
+        owner = process.identity.hex() if worker is None else ends_with(worker.env)
+        if owner == SHARED_HOST:
+            owner = (creator or process.identity).hex()
+        self.watch(owner)
+        return owner
+
+    def watch(self, owner: str) -> None:
+        """Watch an owner if it is an actor. The end of a process is announced without a watch."""
+        if not is_actor_id(owner) or (actor := bytes.fromhex(owner)) in self._watched:
+            return
+        self._watched.add(actor)
+        if self.watchers is not None and actor not in self._dispatcher.actors:
+            self.watchers.watch(self._node, actor)
+
+    def sweep(self) -> None:
+        """End what belongs to the owners that have died since the last sweep."""
+        # The watchers forget an actor when they learn of its death, or when its home is here.
+        remote = () if self.watchers is None else self.watchers.by_actor
+        local = self._dispatcher.actors
+        dead = [each for each in self._watched if each not in local and each not in remote]
+        for actor in sorted(dead):
+            self._watched.remove(actor)
+            self._on_end(actor.hex())

@@ -1,0 +1,306 @@
+"""The table of placement groups, as every node of a cluster follows it.
+
+What    Rows under five kinds of keys: who coordinates, what was asked for, what was decided, what
+        is to be removed, and names. GroupTable mirrors them.
+Never   writes: see brokers/placement_groups/transactions.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping
+from typing import Any
+
+from zray._records import frozen
+from zray.errors import OptionError, RemoteProtocolError
+from zray.protocol.ids import NodeId
+from zray.protocol.labels import read_selector
+from zray.protocol.limits import BUNDLES_MAX
+from zray.protocol.packing import packb, unpackb
+
+from ..resources.node_resources import read_request
+from ..resources.node_selection import Request
+from .coordinator import CREATED, PENDING, REMOVED, RESCHEDULING, GroupRecord, Seat, discard
+from .strategies import STRATEGIES
+
+TERM, SPEC, RECORD, REMOVAL, _NAME = b"e", b"g", b"r", b"x", b"n"
+"""How keys begin; but for the first, a group's id or a name follows."""
+
+_NAME_BYTES_MAX = 400
+
+
+@frozen
+class Term:
+    """Who coordinates: a node, and the number of its term, which only grows."""
+
+    epoch: int
+    node: NodeId
+
+    def pack(self) -> bytes:
+        """Return the stored form."""
+        return packb([self.epoch, self.node])
+
+
+@frozen
+class GroupSpec:
+    """What somebody has asked for. Never changes.
+
+    Args:
+        group: its id, 16 bytes.
+        name: found by it in the namespace; "" for none.
+        namespace: of the session that made it.
+        strategy: one of plan.STRATEGIES.
+        bundles: [units by resource, label selector] of each.
+        job: its driver, b"" where it is detached.
+        owner: what it ends with if that is not its driver (brokers/processes/jobs.py).
+    """
+
+    group: bytes
+    name: str
+    namespace: str
+    strategy: str
+    bundles: tuple[tuple[dict[str, int], dict[str, str]], ...]
+    job: bytes
+    owner: bytes = b""
+
+    @property
+    def ends_with(self) -> bytes:
+        """The process or actor whose end removes the group; b"" if it is detached."""
+        return self.owner or self.job
+
+    @property
+    def requests(self) -> tuple[Request, ...]:
+        """The bundles as plans are made of them."""
+        return tuple(
+            Request(amounts, read_selector(selector)) for amounts, selector in self.bundles
+        )
+
+    @property
+    def name_key(self) -> bytes:
+        """Under which its name is taken."""
+        return name_key(self.name, self.namespace)
+
+    def record(self) -> GroupRecord:
+        """Return what a coordinator begins with."""
+        return GroupRecord(self.group, self.strategy, self.requests)
+
+    def pack(self) -> bytes:
+        """Return the stored form. The owner is an optional last field."""
+        bundles = [list(bundle) for bundle in self.bundles]
+        fields = [self.group, self.name, self.namespace, self.strategy, bundles, self.job]
+        return packb([*fields, self.owner] if self.owner else fields)
+
+
+def read_spec(group: bytes, fields: object, job: bytes, owner: bytes) -> GroupSpec:
+    """Return what a client asks for in [name, namespace, strategy, bundles, detached], checked.
+
+    Raises RemoteProtocolError where it is malformed, OptionError where it makes no sense.
+    """
+    if not isinstance(fields, list | tuple) or len(fields) != 5:
+        raise RemoteProtocolError("a placement group is asked for with 5 fields")
+    name, namespace, strategy, bundles, detached = fields
+    if type(name) is not str or type(namespace) is not str or type(detached) is not bool:
+        raise RemoteProtocolError("a placement group with a malformed name")
+    if len(name_key(name, namespace)) > _NAME_BYTES_MAX:
+        raise OptionError(f"a name is at most {_NAME_BYTES_MAX} bytes long", option="name")
+    if strategy not in STRATEGIES:
+        message = f"a strategy is one of {', '.join(STRATEGIES)}, not {strategy!r}"
+        raise OptionError(message, option="strategy")
+    if type(bundles) is not list or not 0 < len(bundles) <= BUNDLES_MAX:
+        raise OptionError(f"a placement group has 1 to {BUNDLES_MAX} bundles", option="bundles")
+    checked = tuple(_read_bundle(bundle) for bundle in bundles)
+    if detached:
+        job = owner = b""
+    return GroupSpec(group, name, namespace, strategy, checked, job, b"" if owner == job else owner)
+
+
+def _read_bundle(fields: object) -> tuple[dict[str, int], dict[str, str]]:
+    if not isinstance(fields, list | tuple) or len(fields) != 2:
+        raise RemoteProtocolError("a bundle is amounts and a label selector")
+    amounts, selector = read_request(fields[0]), fields[1]
+    if type(selector) is not dict or not all(
+        type(text) is str for pair in selector.items() for text in pair
+    ):
+        raise RemoteProtocolError("a label selector maps strings to strings")
+    if not amounts:
+        raise OptionError("a bundle without resources reserves nothing", option="bundles")
+    read_selector(selector)
+    return amounts, selector
+
+
+def unpack_spec(packed: bytes) -> GroupSpec:
+    """Return what was asked for, of its stored form."""
+    group, name, namespace, strategy, bundles, job, *owner = unpackb(packed)
+    read = tuple((dict(amounts), dict(selector)) for amounts, selector in bundles)
+    return GroupSpec(group, name, namespace, strategy, read, job, *owner)
+
+
+@frozen
+class Decided:
+    """A record as it is stored: what a coordinator has decided of a group so far."""
+
+    seats: Mapping[int, Seat]
+    attempt: int
+    ready_once: bool
+    removed: bool
+
+
+def pack_record(record: GroupRecord) -> bytes:
+    """Return the stored form of what is decided."""
+    seats = [[at, each.node, each.incarnation, each.attempt] for at, each in record.seats.items()]
+    return packb([seats, record.attempt, record.ready_once, record.removed])
+
+
+def _unpack_record(packed: bytes) -> Decided:
+    seats, attempt, ready_once, removed = unpackb(packed)
+    return Decided({at: Seat(*seat) for at, *seat in seats}, attempt, ready_once, removed)
+
+
+def name_key(name: str, namespace: str) -> bytes:
+    """Return the key under which a name is taken."""
+    return _NAME + packb([namespace, name])
+
+
+def spec_key(group: bytes) -> bytes:
+    """Return the key of what was asked for."""
+    return SPEC + group
+
+
+class GroupTable:
+    """The rows, as far as this node was told of them."""
+
+    def __init__(self) -> None:
+        self.is_read = False
+        """False until the whole table has been read once."""
+        self.term: Term | None = None
+        self.specs: dict[bytes, GroupSpec] = {}
+        self.decided: dict[bytes, Decided] = {}
+        self.removals: dict[bytes, str] = {}
+        """Groups that are to go, and why."""
+        self.by_owner: dict[bytes, dict[bytes, None]] = {}
+        """The groups that are not being removed, by GroupSpec.ends_with."""
+        self.waiting: dict[bytes, dict[Hashable, dict[bytes, None]]] = {}
+        """The groups that lack bundles, oldest first: by job, then by what they ask for."""
+        self.kinds: dict[bytes, Hashable] = {}
+        """The key of each of those groups within its job."""
+
+    def clear(self) -> None:
+        """All of it is about to be told anew."""
+        self.term = None
+        self.specs.clear()
+        self.decided.clear()
+        self.removals.clear()
+        self.by_owner.clear()
+        self.waiting.clear()
+        self.kinds.clear()
+
+    def changed(self, key: bytes, value: bytes | None) -> bytes:
+        """A row is there, is another one, or (None) is gone; returns the group it is of."""
+        kind, group = key[:1], key[1:]
+        if kind == TERM:
+            self.term = None if value is None else Term(*unpackb(value))
+            return b""
+        if kind not in (SPEC, RECORD, REMOVAL):
+            return b""
+        self._unindex(group)
+        if kind == SPEC:
+            _put(self.specs, group, None if value is None else unpack_spec(value))
+        elif kind == RECORD:
+            _put(self.decided, group, None if value is None else _unpack_record(value))
+        else:
+            _put(self.removals, group, None if value is None else value.decode())
+        self._index(group)
+        return group
+
+    def _index(self, group: bytes) -> None:
+        state = self.state(group)
+        if state == REMOVED:
+            return
+        spec = self.specs[group]
+        if spec.ends_with:
+            self.by_owner.setdefault(spec.ends_with, {})[group] = None
+        if state != CREATED:
+            placed = tuple(sorted(self.placed(group).items()))
+            kind = self.kinds[group] = (spec.strategy, packb(spec.bundles), placed)
+            self.waiting.setdefault(spec.job, {}).setdefault(kind, {})[group] = None
+
+    def _unindex(self, group: bytes) -> None:
+        spec = self.specs.get(group)
+        if spec is None:
+            return
+        discard(self.by_owner, spec.ends_with, group)
+        if group in self.kinds:
+            discard(self.waiting[spec.job], self.kinds.pop(group), group)
+            if not self.waiting[spec.job]:
+                del self.waiting[spec.job]
+
+    def placed(self, group: bytes) -> dict[int, NodeId]:
+        """Return the node of each bundle that has one."""
+        decided = self.decided.get(group)
+        return {} if decided is None else {at: seat.node for at, seat in decided.seats.items()}
+
+    def state(self, group: bytes) -> str:
+        """Return PENDING, CREATED, RESCHEDULING or REMOVED, which is also one that is not here."""
+        spec, decided = self.specs.get(group), self.decided.get(group)
+        if spec is None or group in self.removals or (decided is not None and decided.removed):
+            return REMOVED
+        if decided is None or not decided.ready_once:
+            return PENDING
+        return CREATED if len(decided.seats) == len(spec.bundles) else RESCHEDULING
+
+    def is_ready(self, group: bytes) -> bool:
+        """Return whether a group has been whole: work may begin in it."""
+        return self.state(group) in (CREATED, RESCHEDULING)
+
+    def records(self) -> list[GroupRecord]:
+        """Return all groups as a coordinator goes on with them."""
+        found = []
+        for group, spec in self.specs.items():
+            record, decided = spec.record(), self.decided.get(group)
+            if decided is not None:
+                record = GroupRecord(
+                    group,
+                    spec.strategy,
+                    record.bundles,
+                    dict(decided.seats),
+                    decided.attempt,
+                    decided.ready_once,
+                    decided.removed,
+                )
+            found.append(record)
+        return found
+
+    def rows(self, groups: list[bytes] | None = None) -> list[dict[str, Any]]:
+        """Return a row for each group, or for these, for people: plain types, ids in hex."""
+        rows = []
+        for group in self.specs if groups is None else groups:
+            spec, decided = self.specs.get(group), self.decided.get(group)
+            if spec is None:
+                continue
+            seats = {} if decided is None else decided.seats
+            rows.append(
+                {
+                    "group": group.hex(),
+                    "name": spec.name,
+                    "namespace": spec.namespace,
+                    "strategy": spec.strategy,
+                    "state": self.state(group),
+                    "job": spec.job.hex(),
+                    "detached": not spec.job,
+                    "bundles": [
+                        {
+                            "resources": amounts,
+                            "labels": selector,
+                            "node": seats[index].node.hex() if index in seats else "",
+                        }
+                        for index, (amounts, selector) in enumerate(spec.bundles)
+                    ],
+                }
+            )
+        return rows
+
+
+def _put(rows: dict[bytes, Any], group: bytes, value: Any) -> None:
+    if value is None:
+        rows.pop(group, None)
+    else:
+        rows[group] = value

@@ -1,0 +1,504 @@
+"""Worker processes: the zygote that forks them, their output, their end.
+
+What    Starts ``python -m zray.actors zygote``, asks it for workers, reads what they print, and
+        knows pid and exit status of each.
+Never   decides how many workers there are: the scheduler does.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import math
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from zray.net.fds import FORK_RESERVE, WORKER_DESCRIPTORS, is_scarce
+from zray.net.poller import is_readable
+from zray.net.unix_stream import Channel
+from zray.protocol import frames, messages
+from zray.protocol.at_most_once import NotedTasks
+from zray.protocol.ids import worker_id
+from zray.protocol.log_lines import split
+from zray.store.lease_table import LeaseTable
+from zray.store.started_calls import Begun, BegunCalls
+
+_LINE_BYTES_MAX = 64 * 1024
+_LAST_LINE_MAX = 300
+_PIPE_READS_MAX = 16
+_STATUS_S = 0.1
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_HINTS: dict[int, str] = {
+    signal.SIGKILL: " (the kernel's out-of-memory killer, or somebody's kill -9)",
+    signal.SIGSEGV: " (a crash in native code)",
+}
+
+
+class WorkerProcess:
+    """One forked worker."""
+
+    __slots__ = (
+        "buffers",
+        "env",
+        "killed",
+        "label",
+        "last_line",
+        "pending_signal",
+        "pid",
+        "pipes",
+        "process",
+        "refusal",
+        "region",
+        "status",
+    )
+
+    def __init__(
+        self,
+        process: bytes,
+        env: tuple[tuple[str, str], ...],
+        pipes: tuple[int, int],
+        region: int = -1,
+    ) -> None:
+        self.process = process
+        self.env = env
+        self.pid = 0
+        self.pipes = pipes
+        self.buffers = {pipe: b"" for pipe in pipes}
+        self.label = ""
+        self.status: int | None = None
+        self.killed = False
+        self.pending_signal = 0
+        """A signal that waits until the zygote has reported the pid; 0 for none."""
+        self.region = region
+        """Where it notes which calls of actors have begun."""
+        self.refusal = ""
+        """Why it could not be forked."""
+        self.last_line = ""
+        """Of its stderr: who exits by itself has mostly said why."""
+
+
+class Zygote:
+    """The process that forks workers, started before its node has imported anything else.
+
+    Args:
+        directory: the node's directory, passed on to the workers.
+        environment: all variables that it starts with, and its workers after it.
+    """
+
+    def __init__(self, directory: str, environment: dict[str, str]) -> None:
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        self.begun = BegunCalls()
+        self.process = subprocess.Popen(
+            [
+                # -P: a module of the current folder must not be taken for one of Python's.
+                *(sys.executable, "-P", "-m", "zray.actors", "zygote"),
+                *("--fd", str(theirs.fileno()), "--dir", directory),
+                *("--begun-fd", str(self.begun.descriptor)),
+            ],
+            env=environment,
+            pass_fds=(theirs.fileno(), self.begun.descriptor),
+            stdin=subprocess.DEVNULL,
+        )
+        theirs.close()
+        ours.setblocking(False)
+        self.channel = Channel(ours)
+
+
+class NoProcess:
+    """In the place of a process that was never started."""
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Return at once."""
+        return 0
+
+    def kill(self) -> None:
+        """Do nothing."""
+
+
+class NoZygote:
+    """Of a node that runs no work: nothing is forked, and nothing ends."""
+
+    def __init__(self) -> None:
+        ours, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        ours.setblocking(False)
+        self.begun = BegunCalls()
+        self.process = NoProcess()
+        self.channel = Channel(ours)
+
+
+class Workers:
+    """The zygote and the processes it has forked.
+
+    Args:
+        zygote: the process that forks them.
+        node: this node's id, which begins theirs.
+        watch: called with (descriptor, callback) to be polled for reading.
+        unwatch: called with a descriptor that is about to be closed.
+    """
+
+    def __init__(
+        self,
+        zygote: Zygote | NoZygote,
+        *,
+        node: bytes,
+        watch: Callable[[int, Callable[[], None]], None],
+        unwatch: Callable[[int], None],
+    ) -> None:
+        self.node = node
+        self._forked = 0
+        self.by_process: dict[bytes, WorkerProcess] = {}
+        self.by_pid: dict[int, WorkerProcess] = {}
+        self.ready = False
+        self.on_lines: Callable[[WorkerProcess, bool, list[str]], None]
+        """Called with (worker, is_stderr, lines) for what one printed; set before one is forked."""
+        self._watch = watch
+        self._unwatch = unwatch
+        self._early: dict[int, int] = {}
+        self.exited: deque[WorkerProcess] = deque()
+        """Reaped since the node looked last."""
+        self.zygote = zygote.process
+        self.channel = zygote.channel
+        self._begun = zygote.begun
+        self._gone: list[WorkerProcess] = []
+        """Whose regions of that memory are to be given back when they are reaped."""
+        self.zygote_gone = False
+        self._has_table = False
+        watch(self.channel.fileno(), self._read_zygote)
+
+    # -- forking ---------------------------------------------------------------------------------
+
+    def fork(self, env: tuple[tuple[str, str], ...], *, starting: int = 0) -> WorkerProcess:
+        """Ask for one worker; it says HELLO when it runs.
+
+        Args:
+            env: what identifies its job, and its variables.
+            starting: workers that have been asked for and have not said HELLO.
+
+        Raises OSError where this process has hardly any descriptors left.
+        """
+        (out_read, out_write), (err_read, err_write) = _two_pipes(starting)
+        self._give_back_regions()
+        self._forked += 1
+        process = worker_id(self.node, self._forked)
+        worker = WorkerProcess(process, env, (out_read, err_read), self._begun.take())
+        self.by_process[process] = worker
+        for descriptor in worker.pipes:
+            os.set_blocking(descriptor, False)
+            self._watch(descriptor, partial(self._read_output, worker, descriptor))
+        arguments = {"env": dict(env), "region": worker.region}
+        message = frames.pack(messages.FORK, process, arguments)
+        while not self.channel.flush():
+            self._wait_writable()
+        self.channel.queue(message, (out_write, err_write))
+        os.close(out_write)
+        os.close(err_write)
+        return worker
+
+    def _give_back_regions(self) -> None:
+        gone, self._gone = self._gone, []
+        for worker in gone:
+            if worker.status is None and not worker.refusal:
+                self._gone.append(worker)
+            else:
+                self._begun.give_back(worker.region)
+
+    def _wait_writable(self) -> None:
+        # A descriptor can't be queued behind unsent bytes: wait the microseconds it takes.
+        self.channel.socket.setblocking(True)
+        try:
+            self.channel.flush()
+        finally:
+            self.channel.socket.setblocking(False)
+
+    def _read_zygote(self) -> None:
+        received, alive = self.channel.drain()
+        for packed in received:
+            message = frames.unpack(packed)
+            self._handle(message)
+        if not alive and not self.zygote_gone:
+            self.zygote_gone = True
+            self._unwatch(self.channel.fileno())
+            self._end_families()
+
+    def _end_families(self) -> None:
+        """The zygote is dead, and would have ended what workers leave: so it is done while they
+        live. The node stops without a zygote, and they with it."""
+        import psutil
+
+        for worker in self.by_process.values():
+            if worker.pid and worker.status is None:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    parent = psutil.Process(worker.pid)
+                    for process in (parent, *parent.children(recursive=True)):
+                        with contextlib.suppress(psutil.NoSuchProcess):
+                            process.kill()
+
+    def _handle(self, message: list[Any]) -> None:
+        _version, kind, _payload_count, *fields = message
+        if kind == messages.ZYGOTE_READY:
+            self.ready = True
+        elif kind == messages.FORKED:
+            process, pid = fields
+            gone = (each for each in self._gone if each.process == process)
+            worker = self.by_process.get(process) or next(gone, None)
+            if worker is not None and pid < 0:
+                worker.refusal = os.strerror(-pid)
+                self.exited.append(worker)
+            elif worker is not None:
+                worker.pid = pid
+                self.by_pid[worker.pid] = worker
+                if worker.pid in self._early:
+                    worker.status = self._early.pop(worker.pid)
+                    self.exited.append(worker)
+                if worker.pending_signal:
+                    _signal(worker, worker.pending_signal)
+        elif kind == messages.CHILD_EXITED:
+            pid, status = fields
+            worker = self.by_pid.pop(pid, None)
+            if worker is not None:
+                worker.status = status
+                self.exited.append(worker)
+            else:
+                self._early[pid] = status
+
+    # -- output ----------------------------------------------------------------------------------
+
+    def _read_output(self, worker: WorkerProcess, descriptor: int) -> None:
+        try:
+            data = os.read(descriptor, _LINE_BYTES_MAX)
+        except BlockingIOError:
+            return
+        if not data:
+            self._close_pipe(worker, descriptor)
+            return
+        self._lines(worker, descriptor, data)
+
+    def read_output(self) -> None:
+        """Read what every worker has printed so far, partial lines included."""
+        for worker in list(self.by_process.values()):
+            for descriptor in list(worker.buffers):
+                self._read_available(worker, descriptor)
+
+    def _read_available(self, worker: WorkerProcess, descriptor: int) -> None:
+        try:
+            # As much as a pipe holds: a worker that prints without end must not hold the node.
+            for _ in range(_PIPE_READS_MAX):
+                data = os.read(descriptor, _LINE_BYTES_MAX)
+                if not data:
+                    break  # Its end is noticed by the poll.
+                self._lines(worker, descriptor, data)
+        except BlockingIOError:
+            pass  # All is read.
+        rest = worker.buffers.get(descriptor)
+        if rest:
+            worker.buffers[descriptor] = b""
+            self.on_lines(worker, descriptor == worker.pipes[1], [rest.decode(errors="replace")])
+
+    def _lines(self, worker: WorkerProcess, descriptor: int, data: bytes) -> None:
+        *lines, rest = (worker.buffers[descriptor] + data).split(b"\n")
+        if len(rest) > _LINE_BYTES_MAX:
+            lines.append(rest)
+            rest = b""
+        worker.buffers[descriptor] = rest
+        if lines:
+            is_stderr = descriptor == worker.pipes[1]
+            texts = [line.decode(errors="replace") for line in lines]
+            if is_stderr:
+                _name, worker.last_line = split(texts[-1])
+            self.on_lines(worker, is_stderr, texts)
+
+    def _close_pipe(self, worker: WorkerProcess, descriptor: int) -> None:
+        rest = worker.buffers.pop(descriptor, None)
+        if rest is None:
+            return
+        if rest:
+            self.on_lines(worker, descriptor == worker.pipes[1], [rest.decode(errors="replace")])
+        self._unwatch(descriptor)
+        os.close(descriptor)
+
+    # -- ends ------------------------------------------------------------------------------------
+
+    def kill(self, process: bytes, signum: int = signal.SIGKILL) -> None:
+        """Send a signal to a worker that is (perhaps) still alive."""
+        worker = self.by_process.get(process)
+        if worker is not None:
+            _signal(worker, signum)
+
+    def guard(self, process: bytes, slot: int, table: LeaseTable) -> None:
+        """Have the zygote stop a worker while its slot of the table of leases is over."""
+        descriptors = () if self._has_table else (table.read_only_fd,)
+        self._has_table = True
+        while not self.channel.flush():
+            self._wait_writable()
+        self.channel.queue(frames.pack(messages.GUARD, process, slot), descriptors)
+
+    def is_stopped(self, process: bytes, pid: int = 0) -> bool:
+        """Return whether a signal or a debugger has stopped a process, where /proc tells.
+
+        Args:
+            process: its id.
+            pid: of one that is no worker of ours; 0: it is one.
+        """
+        worker = self.by_process.get(process)
+        pid = worker.pid if worker is not None else pid
+        if not pid:
+            return False
+        try:
+            with open(f"/proc/{pid}/stat", "rb") as stat:
+                return stat.read().rpartition(b")")[2].split()[0] in (b"T", b"t")
+        except OSError:
+            return False
+
+    def cpu_s(self, process: bytes) -> float:
+        """Return the CPU time that all threads of a worker have used; infinite of a dead one."""
+        worker = self.by_process.get(process)
+        if worker is None or not worker.pid:
+            return math.inf
+        try:
+            # What clock_getcpuclockid(3) returns: /proc counts in hundredths of a second.
+            return time.clock_gettime(~worker.pid << 3 | 2)
+        except OSError:
+            return math.inf
+
+    def memory_bytes(self, process: bytes) -> int:
+        """Return the memory of a worker, without what it shares; 0 of a dead one."""
+        worker = self.by_process.get(process)
+        if worker is None or not worker.pid:
+            return 0
+        try:
+            with open(f"/proc/{worker.pid}/statm", "rb") as file:
+                resident, shared = file.read().split()[1:3]
+        except OSError:
+            return 0
+        return (int(resident) - int(shared)) * _PAGE_BYTES
+
+    def forget(self, process: bytes) -> WorkerProcess | None:
+        """A worker is gone: read what it printed last, close its pipes."""
+        self._read_zygote()
+        worker = self.by_process.pop(process, None)
+        if worker is not None:
+            self._gone.append(worker)
+            has_status = worker.status is not None or worker.killed or not worker.pid
+            if not has_status and not self._await_status(worker) and not self.zygote_gone:
+                # It lives, and has closed what connects it: as a daemon does that begins.
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(worker.pid, signal.SIGKILL)
+            for descriptor in worker.pipes:
+                self._drain_pipe(worker, descriptor)
+        return worker
+
+    def begun_calls(self, worker: WorkerProcess) -> Begun | None:
+        """Return what calls had begun in a worker that is gone; None: nobody knows."""
+        return self._begun.read(worker.region) if self._is_over(worker) else None
+
+    def noted_tasks(self, worker: WorkerProcess) -> NotedTasks | None:
+        """Return what a worker that is gone had noted of tasks that must not run twice."""
+        return self._begun.noted_tasks(worker.region) if self._is_over(worker) else None
+
+    def _is_over(self, worker: WorkerProcess) -> bool:
+        """Whether it was reaped: before that it may run, and begin what is not noted yet."""
+        if worker.status is None and worker.pid:
+            self._await_status(worker)
+        return worker.status is not None
+
+    def _await_status(self, worker: WorkerProcess) -> bool:
+        """A crash's EOF comes before the zygote has reaped it: how it ended is worth a moment.
+
+        Returns whether it has ended.
+        """
+        deadline = time.monotonic() + _STATUS_S
+        while worker.status is None and not self.zygote_gone:
+            left = deadline - time.monotonic()
+            if left <= 0 or not is_readable(self.channel.fileno(), left):
+                return False
+            self._read_zygote()
+        return worker.status is not None
+
+    def _drain_pipe(self, worker: WorkerProcess, descriptor: int) -> None:
+        if descriptor not in worker.buffers:
+            return
+        with contextlib.suppress(BlockingIOError):
+            # As much as a pipe holds: what the worker has started may print on.
+            for _ in range(_PIPE_READS_MAX):
+                data = os.read(descriptor, _LINE_BYTES_MAX)
+                if not data:
+                    break
+                self._lines(worker, descriptor, data)
+        self._close_pipe(worker, descriptor)
+
+    def close(self) -> bool:
+        """End the zygote and every worker, and reap the zygote; returns whether all are dead."""
+        for process in list(self.by_process):
+            self.kill(process)
+        self.channel.close()
+        self._begun.close()
+        try:
+            self.zygote.wait(1.0)
+        except subprocess.TimeoutExpired:
+            self.zygote.kill()
+            self.zygote.wait()
+            return False
+        return True
+
+
+def _signal(worker: WorkerProcess, signum: int) -> None:
+    """Signal a worker now, or as soon as its pid is known."""
+    if not worker.pid:
+        # The worker's HELLO can overtake the zygote's FORKED, so it may already host an actor.
+        worker.pending_signal = signum
+    elif worker.status is None:
+        worker.killed = True
+        # The zygote reaps its children, and a pid it has not reaped is not reused.
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(worker.pid, signum)
+
+
+def _two_pipes(starting: int) -> tuple[tuple[int, int], tuple[int, int]]:
+    """Return the pipes of a worker's output, unless the node would lack what they take."""
+    first = os.pipe()
+    try:
+        second = os.pipe()
+    except OSError:
+        for descriptor in first:
+            os.close(descriptor)
+        raise
+    if is_scarce(second[1] + starting * WORKER_DESCRIPTORS, FORK_RESERVE):
+        for descriptor in (*first, *second):
+            os.close(descriptor)
+        raise OSError(errno.EMFILE, "few descriptors are left: raise the limit (ulimit -n)")
+    return first, second
+
+
+def describe_exit(status: int | None, last_line: str = "") -> str:
+    """Say how a process ended.
+
+    Args:
+        status: as wait() tells it; None: it has not been told.
+        last_line: of its stderr.
+    """
+    if status is None:
+        return "its connection closed"
+    if os.WIFSIGNALED(status):
+        signum = os.WTERMSIG(status)
+        return f"it was killed by {signal_name(signum)}{_HINTS.get(signum, '')}"
+    code = os.waitstatus_to_exitcode(status)
+    # What ends in good order has nothing to say, unless it was by the program's own exit.
+    tells = last_line and (code or last_line.startswith("SystemExit"))
+    said = f', and has said last "{last_line[:_LAST_LINE_MAX]}"' if tells else ""
+    return f"it exited with status {code}{said}"
+
+
+def signal_name(number: int) -> str:
+    """Return what a signal is called: the real-time ones have no names of their own."""
+    try:
+        return signal.Signals(number).name
+    except ValueError:
+        return f"signal {number} (SIGRTMIN{number - signal.SIGRTMIN:+d})"

@@ -1,0 +1,410 @@
+"""What a node tells people about itself.
+
+What    Answers to INSPECT: status, nodes, resources, workers, actors, tasks, objects.
+Never   changes anything.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Callable, Generator
+from itertools import islice
+from operator import itemgetter
+from typing import Any
+
+from zray.errors import RemoteProtocolError
+from zray.protocol.ids import node_of
+from zray.protocol.roles import Role
+from zray.protocol.units import MEMORY, RESOURCE_UNITS
+
+from ..gcs.records import ActorRecord
+from ..objects.reconstruction import count_not_repeatable
+from ..processes.jobs import job_of
+from ..resources.bundles import outside_groups
+from ..resources.load_table import DEAD, NodeLoad
+from ..scheduling.types import Range
+from .health import problems
+from .incremental import Steps, in_steps
+from .interfaces import Others, Parts
+from .state_rows import amounts, object_row
+
+_TOGETHER = 1000
+"""Objects that are counted in one step."""
+
+_WHERE = {
+    "IN_MEMORY": "memory",
+    "ON_DISK": "disk",
+    "ELSEWHERE": "elsewhere",
+    "INLINE": "inline",
+    "PENDING": "pending",
+}
+
+
+def inspect(node: Parts, what: str, arguments: dict[str, Any]) -> Steps[Any]:
+    """Return the answer to one question, as plain msgpack types."""
+    rule = _QUESTIONS.get(what)
+    if rule is None:
+        raise RemoteProtocolError(f"unknown question {what!r}")
+    found = rule(node, arguments)
+    return (yield from found) if isinstance(found, Generator) else found
+
+
+def _status(node: Parts, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
+    objects = yield from _count_objects(node)
+    actors = yield from _count_actors(node)
+    return {
+        "node": node.process.hex(),
+        "pid": os.getpid(),
+        "directory": node.directory,
+        "started_at": node.started_at,
+        "uptime_s": time.time() - node.started_at,
+        "embedded": node.embedded,
+        "load_average": list(os.getloadavg()),
+        "resources": {
+            "total": amounts(node.resources.total),
+            "available": amounts(node.resources.available),
+        },
+        "scheduler": node.scheduler.statistics(),
+        "actor_counts": actors,
+        "object_counts": objects,
+        "store": node.store.statistics(),
+        "gcs": node.catalog.statistics(),
+        "drivers": len(node.processes.drivers),
+        "cluster": _cluster(node, {}),
+        "malformed_messages": node.malformed(),
+        "problems": list(problems(node, not_repeatable=objects["not_repeatable"])),
+        "losses": _losses(node),
+        "uses": _uses(node),
+    }
+
+
+def _uses(node: Parts) -> list[dict[str, Any]]:
+    """Return {"name", "text"} of functions and classes that use much more than they ask for."""
+    memory_bytes = node.resources.total.get(MEMORY, 0) // RESOURCE_UNITS
+    return node.scheduler.fitting.uses.notes(memory_bytes)
+
+
+def _count_objects(node: Parts) -> Steps[dict[str, int]]:
+    counts: dict[str, int] = dict.fromkeys(
+        ("objects", "stored_objects", "stored_bytes", "spilled_objects", "spilled_bytes"), 0
+    )
+    entries = node.objects.entries
+    for part in in_steps(list(entries), _TOGETHER):
+        for entry in filter(None, map(entries.get, part)):
+            counts["objects"] += not entry.is_actor
+            if entry.offset >= 0:
+                counts["stored_objects"] += 1
+                counts["stored_bytes"] += entry.nbytes
+            if entry.file is not None:
+                counts["spilled_objects"] += 1
+                counts["spilled_bytes"] += entry.nbytes
+        yield
+    lineage = node.objects.reconstruction
+    counts["made_again"], counts["not_repeatable"] = lineage.run_count, 0
+    for origins in in_steps(list(lineage.origins.values()), _TOGETHER):
+        counts["not_repeatable"] += count_not_repeatable(origins)
+        yield
+    return counts
+
+
+def _count_actors(node: Parts) -> Steps[dict[str, int]]:
+    """Return how many there are by state."""
+    counts: Counter[str] = Counter()
+    for actors in in_steps(list(node.dispatcher.actors.values()), _TOGETHER):
+        counts.update(actor.state for actor in actors)
+        yield
+    return dict(counts)
+
+
+def _losses(node: Parts) -> list[dict[str, Any]]:
+    """Return the nodes that were lost lately, the newest first."""
+    return [
+        {"node_id": lost.node.hex(), "at": lost.at, "reason": lost.reason}
+        for lost in reversed(node.others.lost_nodes if node.others is not None else ())
+    ]
+
+
+def _cluster(node: Parts, _arguments: dict[str, Any]) -> dict[str, Any] | None:
+    """Of a node among others: where it is reached, whom it knows and whom it tries to join."""
+    others = node.others
+    if others is None:
+        return None
+    gcs = others.gcs()
+    awaited = ""
+    if gcs is not None and not gcs.is_joined and others.gcs_relay() is not None:
+        awaited = gcs.whereabouts.awaited({each.address for each in others.members.values()})
+    return {
+        "address": others.inbox.address,
+        "bulk_address": others.objects_elsewhere.address,
+        "keys": node.settings["cluster"].get("keys"),
+        "role": node.role,
+        # A node can go on among others without a GCS, and a driver's could not.
+        "has_joined": bool(others.members.nodes)
+        and (node.role is Role.NODE or others.is_settled()),
+        "waiting": awaited,
+        "gcs": None if gcs is None else gcs.whereabouts.leader.removeprefix("tcp://"),
+        "voters": []
+        if gcs is None
+        else [each.removeprefix("tcp://") for each in gcs.whereabouts.voters],
+        "nodes": (node.role is Role.NODE) + len(_others(node)),
+        "drivers_elsewhere": len(others.members) - len(others.members.nodes),
+        "joining": sorted(others.members.joining.values()),
+        "refused": dict(others.refusals.by_address),
+        "silent": sorted(others.refusals.silent),
+        "security": _security(others),
+        "transfers": others.objects_elsewhere.statistics(),
+        "lineage": others.lineage.statistics(),
+        "successor": "" if gcs is None else gcs.succession.successor.hex(),
+        "resources": _resources(node, {}),
+    }
+
+
+def _security(others: Others) -> dict[str, Any]:
+    """Who is not let in, and which list of keys says so."""
+    keys = others.keys
+    return {
+        "roster_version": None if keys is None else keys.roster.version,
+        "unreadable_keys": others.roster.trouble,
+        "refused_connections": dict(others.inbox.refused),
+        "refused_bulk_connections": others.objects_elsewhere.bulk.refused_connections,
+        "refused_messages": others.refused(),
+        "shut_out": others.refusals.rows(),
+    }
+
+
+def _nodes(node: Parts, arguments: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return a row for this node, then one for each other one, and with ``dead`` for lost ones."""
+    address = "tcp://127.0.0.1:0" if node.others is None else node.others.inbox.address
+    table = node.scheduler.borrowing.table
+    own = {
+        "node": node.process,
+        "address": address,
+        "hostname": os.uname().nodename,
+        "directory": node.directory,
+        "leaving": None if node.others is None else node.others.waits_for(),
+    }
+    load = node.scheduler.borrowing.report(node.loop.now)
+    others = sorted(_other_nodes(node), key=itemgetter("node"))
+    # A node that has not yet told what it has is not counted: no work can go there.
+    known = [(row, table.rows[row["node"]]) for row in others if row["node"] in table.rows]
+    if node.role is Role.NODE:
+        known.insert(0, (own, load))
+    lost = _lost_nodes(node) if arguments.get("dead") else []
+    return [*(_node_row(row, load) for row, load in known), *lost]
+
+
+def _lost_nodes(node: Parts) -> list[dict[str, Any]]:
+    """Return a row for each node that was here and is gone, the last one first."""
+    if node.others is None:
+        return []
+    lost = {each.node: each for each in node.others.lost_nodes}
+    return [
+        {
+            **_place(each.address),
+            "NodeID": each.node.hex(),
+            "Alive": False,
+            "alive": False,
+            "NodeName": each.details.get("hostname", ""),
+            "NodeManagerHostname": each.details.get("hostname", ""),
+            "Directory": each.details.get("directory", ""),
+            "State": DEAD,
+            "DeathReason": each.reason,
+            "Resources": {},
+            "Labels": {},
+        }
+        for each in reversed(lost.values())
+        if each.node not in node.others.members
+    ]
+
+
+def _place(address: str) -> dict[str, Any]:
+    host, _colon, port = address.removeprefix("tcp://").rpartition(":")
+    return {"NodeManagerAddress": host.strip("[]"), "NodeManagerPort": int(port or 0)}
+
+
+def _other_nodes(node: Parts) -> list[dict[str, Any]]:
+    """Return for each other node who and where it is; what it has is in the load table."""
+    if node.others is None:
+        return []
+    return [
+        {
+            "node": each.node,
+            "address": each.address,
+            "directory": each.details["directory"],
+            "hostname": each.details["hostname"],
+            "leaving": node.others.leaving.get(each.node),
+        }
+        for each in node.others.members.nodes
+    ]
+
+
+def _node_row(row: dict[str, Any], load: NodeLoad) -> dict[str, Any]:
+    """Return a row as Ray names its columns, with what zray knows beside."""
+    return {
+        **_place(row["address"]),
+        "NodeID": row["node"].hex(),
+        "Alive": load.state != DEAD,
+        "alive": load.state != DEAD,
+        "NodeName": row["hostname"],
+        "NodeManagerHostname": row["hostname"],
+        "Directory": row["directory"],
+        "State": load.state,
+        "Leaving": row["leaving"],
+        "Resources": amounts(load.total),
+        "Available": amounts(load.available),
+        "QueuedTasks": load.queue_tasks,
+        "WaitSeconds": load.wait_us / 1e6,
+        "Labels": dict(load.labels),
+    }
+
+
+def _resources(node: Parts, _arguments: dict[str, Any]) -> dict[str, dict[str, float]]:
+    """Return what all nodes have and what of it is free."""
+    total, available = Counter(node.resources.total), Counter(node.resources.available)
+    for other in _others(node):
+        total.update(other.total)
+        available.update(other.available)
+    return {"total": amounts(total), "available": amounts(available)}
+
+
+def _others(node: Parts) -> list[NodeLoad]:
+    table = node.scheduler.borrowing.table
+    return [row for identity, row in table.rows.items() if identity != table.own]
+
+
+def _totals(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, int]]:
+    """Return what each node has, in units, this one first."""
+    return [dict(node.resources.total), *(outside_groups(other.total) for other in _others(node))]
+
+
+def _actors(node: Parts, _arguments: dict[str, Any]) -> Steps[list[dict[str, Any]]]:
+    rows = []
+    for at, record in enumerate(node.catalog.actors()):
+        if at % 32 == 31:
+            yield
+        rows.append(
+            {
+                "actor_id": record.actor_id.hex(),
+                "class_name": record.class_name,
+                "state": record.state.upper(),
+                "name": record.name,
+                "namespace": record.namespace,
+                "incarnation": record.incarnation,
+                "worker": record.worker_id.hex(),
+                "detached": record.detached,
+                "served_by_pid": _pid_of_program(node, record),
+                "job_id": record.job_id.hex(),
+            }
+        )
+    return rows
+
+
+def _pid_of_program(node: Parts, record: ActorRecord) -> int:
+    """Return which program serves an actor; 0: it lives in a worker."""
+    process = node.processes.by_id.get(record.worker_id)
+    return process.pid if process is not None and process.role == "driver" else 0
+
+
+def _workers(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
+    rows = []
+    loans = node.scheduler.lending.lent
+    for identity, worker in node.scheduler.workers.items():
+        process = node.workers.by_process.get(identity)
+        rows.append(
+            {
+                "worker": identity.hex(),
+                "pid": process.pid if process else 0,
+                "state": worker.state,
+                "blocked": worker.blocked,
+                "runs": process.label if process else "",
+                "outstanding_tasks": sum(w.high - w.low for w in worker.outstanding),
+                "hosts_actor": not worker.pooled and identity not in loans,
+                "job": job_of(worker.env),
+                "node": node_of(identity).hex(),
+                "lent_to": loans[identity].borrower.hex() if identity in loans else "",
+            }
+        )
+    return rows
+
+
+def _tasks(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
+    rows = [_task_row(work, "QUEUED") for work in node.scheduler.queues.all_ranges()]
+    for identity, worker in node.scheduler.workers.items():
+        rows += [
+            {**_task_row(work, "AT_WORKER"), "worker": identity.hex()}
+            for work in worker.outstanding
+        ]
+    return rows
+
+
+def _task_row(work: Range, state: str) -> dict[str, Any]:
+    return {
+        "name": work.task_class.name,
+        "state": state,
+        "count": work.high - work.low,
+        "client": work.task_class.client.hex(),
+    }
+
+
+def _objects(node: Parts, arguments: dict[str, Any]) -> list[dict[str, Any]]:
+    entries = islice(node.objects.entries.items(), int(arguments.get("limit", 1000)))
+    rows = (object_row(node, *each) for each in entries)
+    return [
+        {
+            "object_id": row["object_id"],
+            "bytes": row["size_bytes"],
+            "where": _WHERE[row["state"]],
+            "holders": row["holders"],
+            "pinned_by": row["pinned_by"],
+        }
+        for row in rows
+    ]
+
+
+def _jobs(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
+    return [
+        {
+            "job_id": job.job_id.hex(),
+            "state": job.state,
+            "pid": job.driver_pid,
+            "entrypoint": job.entrypoint,
+            "started_at": job.started_at,
+            "ended_at": job.ended_at,
+        }
+        for job in node.catalog.jobs()
+    ]
+
+
+def _missing_actor(node: Parts, arguments: dict[str, Any]) -> str:
+    """Explain why get_actor() has found no actor, from the actors that this node has managed."""
+    dispatcher, wanted = node.dispatcher, arguments["namespace"]
+    holders = dispatcher.recent_names.holders(arguments["name"])
+    living = [namespace for namespace, actor in holders.items() if actor in dispatcher.actors]
+    if living and wanted not in holders:
+        return f"it lives in another namespace: pass namespace={living[-1]!r}"
+    advice = 'An actor outlives its handles and its driver only with lifetime="detached"'
+    latest = holders.get(wanted) or next(reversed(list(holders.values())), b"")
+    if death := dispatcher.dead.get(latest):
+        cause = death.cause if isinstance(death.cause, str) else "it exited, or its __init__ failed"
+        return f"it has ended ({cause}). {advice}"
+    return (
+        "this node knows no actor of that name; zray.util.list_named_actors(all_namespaces=True)"
+        f" shows those of the cluster. {advice}"
+    )
+
+
+_QUESTIONS: dict[str, Callable[[Parts, dict[str, Any]], Any]] = {
+    "status": _status,
+    "nodes": _nodes,
+    "resources": _resources,
+    "totals": _totals,
+    "cluster": _cluster,
+    "actors": _actors,
+    "missing_actor": _missing_actor,
+    "workers": _workers,
+    "tasks": _tasks,
+    "objects": _objects,
+    "jobs": _jobs,
+}

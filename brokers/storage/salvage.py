@@ -1,0 +1,101 @@
+"""Copy what can be read of a damaged store: ``python -m zray.brokers.storage.salvage FROM TO``.
+
+What    Every entry whose checksum is right goes into a new file; the others are counted by table.
+        The changes of a log that follow the tables without a gap are made there, too.
+Never   writes into FROM.
+"""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from pathlib import Path
+
+import lmdb
+
+from zray.errors import GcsError
+
+from .lmdb_env import LOG_FOLDER, MAP_BYTES
+from .lmdb_store import HEAD, HEAD_FIELDS, LmdbStore
+from .wal_records import sound_records
+from .wal_store import changes_of
+
+_TABLES_MAX = 64
+
+
+def is_whole(stored: bytes) -> bool:
+    """Return whether an entry of a store is what was written."""
+    if len(stored) < HEAD.size:
+        return False
+    checksum = HEAD.unpack_from(stored)[3]
+    fields = zlib.crc32(stored[: HEAD_FIELDS.size])
+    return bool(checksum == zlib.crc32(stored[HEAD.size :], fields))
+
+
+def salvage(damaged: Path, path: Path) -> str:
+    """Copy a store; returns what was found, in words."""
+    path.mkdir(mode=0o700, exist_ok=True)
+    source = lmdb.open(
+        str(damaged), readonly=True, lock=False, max_dbs=_TABLES_MAX, map_size=MAP_BYTES
+    )
+    target = lmdb.open(
+        str(path), max_dbs=_TABLES_MAX, map_size=MAP_BYTES, mode=0o600, lib_version=0
+    )
+    lost: list[str] = []
+    kept = 0
+    with source, target:
+        with source.begin() as txn:
+            names = [bytes(name) for name, _ in txn.cursor()]
+        for name in names:
+            found, damage = _copy_table(source, target, name)
+            kept += found
+            if damage:
+                lost.append(f"{damage} of table {name.decode()}")
+    logged = _copy_log(damaged / LOG_FOLDER, path)
+    return (
+        f"{kept} entries of {damaged} were taken over, and {logged} commits of its log; lost are "
+        f"{', '.join(lost) or 'none'}"
+    )
+
+
+def _copy_log(folder: Path, path: Path) -> int:
+    """Make the changes of a log, up to the first that is missing; returns how many commits."""
+    kept = 0
+    files = sorted(folder.glob("*.log"))
+    if not files:
+        return 0
+    with LmdbStore(path, durability="disk", history_len_max=0) as store:
+        for file in files:
+            try:
+                records = sound_records(file.read_bytes())
+            except GcsError as error:
+                print(f"{file} can't be read: {error}")
+                continue
+            for record in records:
+                changes = [] if record.is_vote else changes_of(record.entry)
+                if changes and changes[0].revision == store.revision + 1:
+                    store.commit(changes, index=record.index)
+                    kept += 1
+    return kept
+
+
+def _copy_table(source: lmdb.Environment, target: lmdb.Environment, name: bytes) -> tuple[int, str]:
+    """Copy a table as far as it can be read; returns how much was, and what was not."""
+    kept = bad = 0
+    with target.begin(write=True) as out, source.begin() as txn:
+        try:
+            copy = target.open_db(name, txn=out)
+            for key, stored in txn.cursor(source.open_db(name, txn=txn, create=False)):
+                # The store's own tables have no checksums.
+                if name.startswith(b"_") or is_whole(stored):
+                    out.put(key, stored, db=copy)
+                    kept += 1
+                else:
+                    bad += 1
+        except lmdb.Error as error:
+            return kept, f"{bad} and what follows them ({error})"
+    return kept, str(bad) if bad else ""
+
+
+if __name__ == "__main__":
+    print(salvage(Path(sys.argv[1]), Path(sys.argv[2])))

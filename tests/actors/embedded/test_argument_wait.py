@@ -1,0 +1,98 @@
+"""Calls whose arguments are elsewhere: they run in order, when all is here.
+
+What    AbsentArguments on a session without sockets; the test says what has come.
+Never   reads a value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, cast
+
+import pytest
+
+from tests.actors.fakes import CALLER, ME, FakeRuntime
+from tests.argument_records import record
+from zray.actors.embedded.argument_wait import AbsentArguments
+from zray.actors.work_queue import ActorCall
+from zray.client.core_worker import Runtime
+from zray.protocol import frames, messages, outcome
+from zray.protocol.ids import object_id
+
+ONE, OTHER = b"actor-1", b"actor-2"
+NEIGHBOUR = ME[:4] + b"abcd"
+"""A process of the same node."""
+
+
+class Arriving(FakeRuntime):
+    """A runtime that is told what has come."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.node = ME
+        self.awaited: dict[Any, Callable[[], None]] = {}
+
+    def when_ready(self, key: Any, callback: Callable[[], None]) -> bool:
+        self.awaited[key] = callback
+        return False
+
+
+@pytest.fixture
+def runtime() -> Arriving:
+    return Arriving()
+
+
+@pytest.fixture
+def woken() -> list[None]:
+    return []
+
+
+@pytest.fixture
+def absent(runtime: Arriving, woken: list[None]) -> AbsentArguments:
+    return AbsentArguments(cast(Runtime, runtime), lambda: woken.append(None))
+
+
+def call(
+    number: int, *objects: int, actor: bytes = ONE, client: bytes = NEIGHBOUR, place: bytes = b""
+) -> ActorCall:
+    """Return a call that takes these objects, which lie elsewhere unless it is said where."""
+    found = place or outcome.ELSEWHERE_OUTCOME
+    filled = {at: (object_id(CALLER, each), found) for at, each in enumerate(objects)}
+    arguments = record(entries=filled).pack()
+    return ActorCall(client, [actor, number, "m", 1, arguments], 0)
+
+
+def test_a_call_waits_for_all_its_arguments_and_the_calls_behind_it_wait_too(
+    runtime, absent, woken
+):
+    first, second, third = call(1, 7, 8), call(2), call(3, 9)
+    assert [absent.holds_back(each) for each in (first, second, third)] == [True, True, True]
+    assert not absent.holds_back(call(1, actor=OTHER)), "others are not held up"
+    seven, eight = runtime.awaited
+    runtime.awaited[seven]()
+    assert (list(absent.ready), woken) == ([], [])
+    runtime.awaited[eight]()
+    assert woken == [None]
+    assert absent.take() == (first, [seven, eight])
+    assert absent.take() == (second, [])
+    assert not absent.ready
+    assert len(runtime.awaited) == 3, "what the next one needs was asked for"
+    runtime.awaited[next(reversed(runtime.awaited))]()
+    assert absent.take()[0] is third
+    assert not absent.holds_back(call(4)), "nobody waits any more"
+
+
+def test_what_is_stored_is_here_only_for_callers_of_this_node(runtime, absent):
+    stored = bytes([outcome.STORED]) + bytes(16)
+    assert not absent.holds_back(call(1, 7, place=stored))
+    assert absent.holds_back(call(2, 7, place=stored, client=CALLER))
+
+
+def test_the_arguments_are_held_as_long_as_the_call_needs_them(runtime, absent):
+    assert absent.holds_back(call(1, 7))
+    said = [frames.unpack(each)[1] for each in runtime.session.outbox.calls]
+    assert said == [messages.HOLD], "the node is asked to keep them"
+    ((key, came),) = runtime.awaited.items()
+    came()
+    assert runtime.session.references.is_shared(key)
+    assert absent.take()[1] == [key]

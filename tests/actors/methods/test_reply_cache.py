@@ -1,0 +1,82 @@
+"""What a worker answers to a call that comes once more: nothing runs twice, nobody waits for ever.
+
+What    Answers by itself; with callers, nodes and links it is tests/sim/test_lost_links.py's.
+Never   opens a socket.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from zray.actors.methods.reply_cache import KEPT_BYTES_MAX, RUNNING_MAX, Answers
+from zray.protocol import outcome
+from zray.protocol.ids import node_id, process_id, return_number
+
+HERE, THERE = node_id(b"here"), node_id(b"ther")
+FAR, NEAR = process_id(THERE, b"far "), process_id(HERE, b"near")
+ONE, TWO, LOST = b"\x80one", b"\x80two", b"\x02lost"
+
+
+@pytest.fixture
+def answers() -> Answers:
+    made = Answers(HERE)
+    made.met(FAR)
+    made.met(NEAR)
+    return made
+
+
+def take(answers: Answers, *numbers: int) -> None:
+    answers.running[FAR].update(dict.fromkeys(numbers))
+
+
+def again(answers: Answers, number: int, returns: int = 1, client: bytes = FAR) -> Any:
+    return answers.again(client, number, returns, lost=lambda: LOST)
+
+
+def test_a_call_that_runs_is_answered_when_it_has_ended(answers: Answers) -> None:
+    take(answers, 1)
+    assert again(answers, 1) == []
+    answers.left(FAR, [1], [ONE])
+    assert again(answers, 1) == [(1, ONE)]
+
+
+def test_of_several_outcomes_each_is_told(answers: Answers) -> None:
+    take(answers, 1)
+    second = return_number(1, 1)
+    answers.left(FAR, [1], [ONE])
+    answers.left(FAR, [second], [TWO])
+    assert again(answers, 1, 2) == [(1, ONE), (second, TWO)]
+
+
+@pytest.mark.parametrize("found", [outcome.ELSEWHERE_OUTCOME, outcome.holding([b"id"], ONE)])
+def test_what_refers_to_others_is_lost_with_the_link(answers: Answers, found: bytes) -> None:
+    take(answers, 1)
+    answers.left(FAR, [1], [found])
+    assert again(answers, 1) == [(1, LOST)]
+
+
+def test_a_generator_is_not_taken_up_again(answers: Answers) -> None:
+    take(answers, 1)
+    assert again(answers, 1, -1) == [(1, LOST)]
+
+
+def test_what_is_kept_is_bounded(answers: Answers) -> None:
+    large = ONE + bytes(KEPT_BYTES_MAX // 4)
+    for number in range(1, 6):
+        take(answers, number)
+        answers.left(FAR, [number], [large])
+    assert [again(answers, number) == [(number, LOST)] for number in range(1, 6)] == [
+        *(True, True, False, False, False)
+    ]
+    take(answers, *range(10, 11 + RUNNING_MAX))
+    answers.left(FAR, [6], [ONE])
+    assert again(answers, 10) == [(10, LOST)]
+    assert again(answers, 11) == []
+
+
+def test_nothing_is_noted_of_callers_on_this_node(answers: Answers) -> None:
+    answers.left(NEAR, [1], [ONE])
+    assert NEAR not in answers.running
+    assert again(answers, 1, client=NEAR) == []

@@ -1,0 +1,162 @@
+"""Calls that may come again: unit and property tests of what an actor knows of them.
+
+What    What is found, what is forgotten, and that the journal's records make the same again.
+Never   starts a process.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from zray.actors.replay import dedup_table
+from zray.actors.replay.dedup_table import KnownCall, KnownCalls
+from zray.actors.replay.idempotency_keys import Mark
+from zray.protocol import outcome
+from zray.store import journal_reader
+
+TASK, OTHER_TASK = b"t" * 16, b"u" * 16
+CALLER = b"c" * 8
+LARGE_BYTES = 1 << 20
+
+
+class Book:
+    """Known calls, and the records that they have written."""
+
+    def __init__(self) -> None:
+        self.records: list[tuple[int, Any]] = []
+        self.dropped: list[int] = []
+        self.known = KnownCalls(
+            self._append, lambda _maker, position: self.dropped.append(position)
+        )
+
+    def _append(self, kind: int, content: Any) -> int:
+        self.records.append((kind, content))
+        return len(self.records) * 1000
+
+    def ran(self, maker: bytes, position: int, method: str = "add") -> None:
+        number = len(self.records) + 1
+        outcomes = [bytes([outcome.PICKLE, position])]
+        self.known.keep(KnownCall(maker, position, method, CALLER, number, outcomes), call=number)
+
+    def ran_plainly(self, maker: bytes, position: int) -> None:
+        if position not in self.known.makers.get(maker, {}):
+            self.known.mark, self.known.method = Mark(maker, position, []), "add"
+            self.known.keep_plain(bytes([outcome.PICKLE, position]), len(self.records) + 1)
+
+    def read_again(self, ended: int = 1 << 30) -> Book:
+        later = Book()
+        later.known.read(list(self.records), ended=ended)
+        return later
+
+
+def found(book: Book, maker: bytes, position: int, method: str = "add") -> list[bytes] | None:
+    known = book.known.find(Mark(maker, position, []), method)
+    return None if known is None else known.outcomes
+
+
+def test_a_call_that_comes_again_is_known_until_its_maker_is_over() -> None:
+    book = Book()
+    book.ran(TASK, 1)
+    assert found(book, TASK, 1) == [b"\x80\1"]
+    assert found(book, TASK, 2) is None
+    assert found(book, OTHER_TASK, 1) is None
+    book.known.over([TASK, OTHER_TASK])
+    assert found(book, TASK, 1) is None
+    assert book.dropped == [1]
+    assert book.known.nbytes == 0
+
+
+def test_who_takes_another_way_calls_anew_from_there_on() -> None:
+    book = Book()
+    for position in (1, 2, 3):
+        book.ran(TASK, position)
+    assert found(book, TASK, 2, "remove") is None
+    assert found(book, TASK, 3) is None
+    assert found(book, TASK, 1) == [b"\x80\1"]
+
+
+def test_what_had_not_ended_is_not_known_to_the_next_life_nor_to_the_one_behind_it() -> None:
+    book = Book()
+    book.ran(TASK, 1)
+    book.ran(TASK, 2)
+    next_life = book.read_again(ended=1)
+    assert found(next_life, TASK, 1) == [b"\x80\1"]
+    assert found(next_life, TASK, 2) is None
+    book.records += next_life.records  # They go on with one journal.
+    assert found(book.read_again(), TASK, 2) is None
+
+
+def test_the_oldest_makers_go_where_too_many_are_never_over(monkeypatch: Any) -> None:
+    monkeypatch.setattr(dedup_table, "MAKERS_MAX", 3)
+    book = Book()
+    for each in range(5):
+        book.ran(bytes([each]) * 16, 1)
+    assert [maker[0] for maker in book.known.makers] == [2, 3, 4]
+    assert book.read_again().known.makers == book.known.makers
+    for each in range(5, 9):
+        book.ran_plainly(bytes([each]) * 16, 1)
+    assert [maker[0] for maker in book.known.makers] == [6, 7, 8]
+
+
+def test_the_oldest_outcomes_go_where_they_take_too_much(monkeypatch: Any) -> None:
+    book = Book()
+    monkeypatch.setattr(dedup_table, "BYTES_MAX", 4 * LARGE_BYTES)
+    for position in range(1, 8):
+        outcomes = [outcome.stored(0, LARGE_BYTES)]
+        book.known.keep(KnownCall(TASK, position, "add", CALLER, 1, outcomes), call=1)
+    assert list(book.known.makers[TASK]) == [5, 6, 7]
+    assert found(book, TASK, 1) is None
+    assert book.read_again().known.makers == book.known.makers
+    assert not book.read_again(ended=0).known.makers
+
+
+def test_the_journal_begins_behind_what_is_known_only_where_much_lies_there() -> None:
+    book = Book()
+    assert book.known.begin_at(5000, 10) == 5000
+    book.ran(TASK, 1)
+    assert book.known.begin_at(5000, 10) == 10
+    far = 100 << 20
+    assert book.known.begin_at(far, 10) == far
+    assert book.records[-1][0] == journal_reader.ALL_KNOWN
+    later = Book()
+    later.known.read(book.records[-1:], ended=1)
+    assert later.known.makers == book.known.makers
+
+
+makers = st.sampled_from([TASK, OTHER_TASK])
+steps = st.one_of(
+    st.tuples(st.just("ran"), makers, st.integers(1, 4)),
+    st.tuples(st.just("ran plainly"), makers, st.integers(1, 4)),
+    st.tuples(st.just("forget"), makers, st.integers(0, 4)),
+    st.tuples(st.just("other way"), makers, st.integers(1, 4)),
+    st.tuples(st.just("checkpoint"), makers, st.integers(0, 200 << 20)),
+)
+
+
+def is_same_again(book: Book) -> bool:
+    book.known.say()
+    later = book.read_again()
+    assert bool(book.known.nbytes) == bool(book.known.makers)
+    assert later.known.makers == book.known.makers
+    return later.known.nbytes == book.known.nbytes
+
+
+@given(st.lists(steps, max_size=30))
+def test_the_records_make_the_same_again(taken: list[tuple[str, bytes, int]]) -> None:
+    book = Book()
+    for step, maker, number in taken:
+        if step == "ran":
+            book.ran(maker, number)
+        elif step == "ran plainly":
+            book.ran_plainly(maker, number)
+        elif step == "forget":
+            book.known.over([maker])
+        elif step == "other way":
+            book.known.find(Mark(maker, number, []), "remove")
+        else:
+            book.known.begin_at(number, 0)
+        assert number != 1 or is_same_again(book)  # Else the journal says it with what follows.
+    assert is_same_again(book)

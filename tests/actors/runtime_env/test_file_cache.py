@@ -1,0 +1,101 @@
+"""Folders of a node: made once, and removed when nobody holds them."""
+
+import fcntl
+import io
+import os
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from zray.actors.runtime_env import file_cache
+from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE
+
+
+class Archive:
+    """Files, and how often they were asked for."""
+
+    def __init__(self):
+        self.asked = 0
+
+    def __call__(self):
+        self.asked += 1
+        file = io.BytesIO()
+        with zipfile.ZipFile(file, "w") as archive:
+            archive.writestr("a.txt", "text")
+        return [file.getvalue()[:20], file.getvalue()[20:]]
+
+
+def _folder(tmp_path, name="one"):
+    return file_cache.folder_of(str(tmp_path), f"files:{name}:anywhere")
+
+
+def test_a_folder_is_made_once_for_all_who_hold_it(tmp_path):
+    folder, read = _folder(tmp_path), Archive()
+    held = [file_cache.hold(folder, read) for _ in range(3)]
+    assert (Path(folder) / "a.txt").read_text() == "text"
+    assert read.asked == 1
+    for descriptor in held:
+        os.close(descriptor)
+
+
+def test_a_folder_goes_with_the_last_who_holds_it(tmp_path):
+    kept, left = _folder(tmp_path, "kept"), _folder(tmp_path, "left")
+    held = file_cache.hold(kept, Archive())
+    os.close(file_cache.hold(left, Archive()))
+    place = os.path.dirname(kept)
+    file_cache.remove_unused(place)
+    assert sorted(os.listdir(place)) == ["kept", "kept.lock"]
+    os.close(held)
+    file_cache.remove_unused(place)
+    assert os.listdir(place) == []
+    os.close(file_cache.hold(kept, Archive()))  # And may come again.
+    assert os.path.isdir(kept)
+
+
+def test_a_folder_that_could_not_be_made_is_not_there(tmp_path):
+    folder = _folder(tmp_path)
+
+    def fails():
+        raise OSError("no more room")
+
+    with pytest.raises(OSError, match="no more room"):
+        file_cache.hold(folder, fails)
+    assert not os.path.exists(folder)
+    os.close(file_cache.hold(folder, Archive()))
+
+
+def test_who_waits_for_a_lock_that_was_removed_takes_the_new_one(tmp_path, monkeypatch):
+    path = str(tmp_path / "lock")
+    flock, removed = fcntl.flock, []
+
+    def remove_first(descriptor, how):
+        if not removed:
+            removed.append(os.unlink(path))
+        flock(descriptor, how)
+
+    monkeypatch.setattr(fcntl, "flock", remove_first)
+    held = file_cache._locked(path, fcntl.LOCK_EX)
+    assert os.fstat(held).st_ino == os.stat(path).st_ino
+    os.close(held)
+
+
+def test_the_zygote_has_unused_folders_removed_a_while_after_a_worker(tmp_path, monkeypatch):
+    monkeypatch.setattr(file_cache, "ENVIRONMENT_KEEP_S", 0.0)
+    unused = file_cache.Unused(str(tmp_path))
+    os.close(file_cache.hold(_folder(tmp_path), Archive()))
+    unused.begin(7, {"A": "1"})
+    unused.ended(7)
+    assert unused.look() is None  # That one had none.
+    unused.begin(8, {ENVIRONMENT_VARIABLE: "{}"})
+    unused.ended(8)
+    assert unused.look() is None
+    os.wait()
+    assert os.listdir(tmp_path / "files") == []
+
+
+def test_a_zygote_removes_what_a_killed_node_has_left(tmp_path):
+    os.close(file_cache.hold(_folder(tmp_path), Archive()))
+    assert file_cache.Unused(str(tmp_path)).look() is None
+    os.wait()
+    assert os.listdir(tmp_path / "files") == []

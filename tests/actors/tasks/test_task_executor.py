@@ -1,0 +1,155 @@
+"""The runner of tasks, with work that a node takes back while it runs.
+
+What    A range whose rest goes to another worker: nothing is kept for it here. What ended before a
+        long task is sent while that runs, and what was claimed with it can be taken back.
+Never   starts a worker.
+"""
+
+from __future__ import annotations
+
+import pickle
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any, cast
+
+import msgpack
+import pytest
+
+from tests.actors.fakes import CALLER, task_class, workplace_of
+from tests.actors.test_values import PLACE, NodeThatGrants, ids
+from tests.argument_records import stored_call
+from zray.actors.tasks.blocked_detection import Lender
+from zray.actors.tasks.cancellation import Interrupts
+from zray.actors.tasks.task_executor import TaskRunner
+from zray.actors.work_queue import TaskRange
+from zray.client.core_worker import Runtime
+from zray.protocol import messages
+from zray.serialization import blob
+from zray.session.batches import MODE_CALLS, MODE_MAP
+
+
+def runner_of(runtime: Any) -> TaskRunner:
+    """Return the runner of a worker without sockets."""
+    workplace = workplace_of(runtime)
+    workplace.values.keeper = workplace.main_thread
+    interrupts = Interrupts(cast(Runtime, runtime), lambda: None)
+    return TaskRunner(workplace, interrupts, Lender(lambda: False, lambda: None))
+
+
+def elsewhere(call: Callable[[], object]) -> None:
+    """Call in another thread, as the background thread does, and wait for its end."""
+    thread = threading.Thread(target=call)
+    thread.start()
+    thread.join()
+
+
+def run_twenty(runner: TaskRunner, mode: int, function: Callable[[int], object]) -> None:
+    """Run a function with 0 to 19."""
+    work_class = task_class()
+    work_class.runs_once = False
+    work_class.function = function
+    if mode == MODE_MAP:
+        payload = blob.to_bytes(blob.encode(tuple(range(20))))
+    else:
+        payload = msgpack.packb([pickle.dumps((item,), 5) for item in range(20)])
+    runner.run(TaskRange(CALLER, work_class, 1, 20, 0, 20, mode, payload, [], direct=False))
+
+
+def sent(runtime: NodeThatGrants, runner: TaskRunner) -> int:
+    """Return of how many tasks the outcomes have left since the last look."""
+    runner.workplace.outbound.gather()
+    kinds = (messages.RESULTS, messages.MAP_RESULTS)
+    return sum(fields[2] for _peer, kind, fields, _payloads in runtime.left() if kind in kinds)
+
+
+@pytest.mark.parametrize("mode", [MODE_CALLS, MODE_MAP])
+def test_what_ended_before_a_long_task_is_sent_while_it_runs(mode: int) -> None:
+    runtime = NodeThatGrants()
+    runner = runner_of(runtime)
+    heard: list[int] = []
+
+    def run(item: int) -> int:
+        if item == 15:  # Claimed with some before it.
+            for _ in range(2):
+                elsewhere(runner.held_up)
+                heard.append(sent(runtime, runner))
+        return item
+
+    run_twenty(runner, mode, run)
+    assert heard == [15, 0]
+    assert sent(runtime, runner) == 5
+
+
+@pytest.mark.parametrize("mode", [MODE_CALLS, MODE_MAP])
+def test_what_was_claimed_with_a_long_task_is_taken_back_while_it_runs(mode: int) -> None:
+    runtime = NodeThatGrants()
+    runner = runner_of(runtime)
+    queue, ran, taken = runner.workplace.queue, list[int](), list[list[Any]]()
+
+    def run(item: int) -> int:
+        ran.append(item)
+        if item == 7:
+            elsewhere(runner.release)
+            taken.extend(queue.take_back(10))
+        return item
+
+    run_twenty(runner, mode, run)
+    assert taken == [[CALLER, 1, 10, 20]]
+    assert ran == list(range(10))
+    assert sent(runtime, runner) == 10
+
+
+@pytest.mark.parametrize("mode", [MODE_CALLS, MODE_MAP])
+def test_tasks_that_go_on_while_they_are_let_go_of_all_run_once(mode: int) -> None:
+    """Another thread lets go of them and takes some back at any moment of their loop."""
+    runtime = NodeThatGrants()
+    runner = runner_of(runtime)
+    queue, ran, taken, over = runner.workplace.queue, list[int](), list[int](), threading.Event()
+
+    def interfere() -> None:
+        while not over.is_set():
+            runner.held_up()
+            runner.release()
+            with queue.lock:  # Or the main thread might count between these two.
+                for _client, first, low, high in queue.take_back(1):
+                    taken.extend(range(first - 1 + low, first - 1 + high))
+
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    other = threading.Thread(target=interfere)
+    other.start()
+    try:
+        for _ in range(300):
+            run_twenty(runner, mode, ran.append)
+            with queue.lock:
+                assert sorted(ran + taken) == list(range(20))
+            assert sent(runtime, runner) == len(ran)
+            ran.clear()
+            taken.clear()
+    finally:
+        over.set()
+        other.join()
+        sys.setswitchinterval(interval)
+
+
+def test_arguments_of_tasks_that_were_taken_back_are_let_go() -> None:
+    """A worker that was never idle kept them in memory for good."""
+    runtime = NodeThatGrants()
+    runner = runner_of(runtime)
+    runner.values.next_calls = lambda: runner.next_calls(64)
+    ran: list[bytes] = []
+
+    def take(identity: bytes) -> None:
+        ran.append(identity)
+        runner.workplace.queue.take_back(None)
+
+    work_class = task_class()
+    work_class.runs_once = False
+    work_class.function = take
+    identities = ids(8)
+    payload = msgpack.packb([stored_call(each, PLACE) for each in identities])
+    runner.run(TaskRange(CALLER, work_class, 1, 8, 0, 8, 0, payload, [], direct=False))
+    assert ran == identities[:1]
+    assert runtime.asked == [identities]
+    assert not runtime.held()

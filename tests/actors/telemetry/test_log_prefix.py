@@ -1,0 +1,92 @@
+"""Every line of a worker's Python code begins with the name of what runs.
+
+What    NamedStream, over memory.
+Never   starts a worker, or touches the streams of the test's own process.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+
+import pytest
+
+from zray.actors import current_task
+from zray.actors.telemetry.log_prefix import NamedStream, finish_lines
+from zray.client.task_context import Execution, Place
+from zray.protocol.log_lines import split
+
+
+@pytest.fixture(autouse=True)
+def running() -> Iterator[Execution]:
+    """Run a task in the main thread, as far as anybody can tell."""
+    current_task.main = Execution(b"", 1, "task", Place({}, []))
+    yield current_task.main
+    current_task.main = None
+
+
+@pytest.fixture
+def stream() -> NamedStream:
+    """Return a stream over memory."""
+    return NamedStream(io.TextIOWrapper(io.BytesIO(), encoding="utf-8"))
+
+
+def printed(stream: NamedStream) -> list[tuple[str, str]]:
+    """Return what a node would make of it."""
+    stream.flush()
+    memory = stream.buffer
+    assert isinstance(memory, io.BytesIO)
+    return [split(line) for line in memory.getvalue().decode().split("\n")]
+
+
+def test_each_line_has_the_name_however_it_is_written(stream: NamedStream) -> None:
+    print("a", "b", file=stream)
+    print(file=stream)
+    assert stream.write("one\ntwo") == len("one\ntwo")
+    stream.write("")
+    stream.write(", still two\n\nfour\n")
+    texts = ["a b", "", "one", "two, still two", "", "four"]
+    assert printed(stream) == [*(("task", text) for text in texts), ("", "")]
+
+
+def test_an_actor_is_named_by_its_class(stream: NamedStream, running: Execution) -> None:
+    running.place.class_name = running.place.printed_name = "Counter"
+    print("x", file=stream)
+    assert printed(stream)[0] == ("Counter", "x")
+
+
+def test_where_nothing_runs_there_is_no_name(stream: NamedStream) -> None:
+    current_task.main = None
+    print("x", file=stream)
+    assert printed(stream)[0] == ("", "x")
+
+
+def test_a_line_without_an_end_stays_one_of_its_task(
+    stream: NamedStream, running: Execution
+) -> None:
+    stream.write("50 %")
+    stream.write(", 100 %")
+    running.number += 1
+    stream.write("next\n")
+    assert [text for _name, text in printed(stream)][:2] == ["50 %, 100 %", "next"]
+
+
+def test_a_line_without_an_end_goes_out_when_its_task_is_over(stream: NamedStream) -> None:
+    stream.write("50 %")
+    finish_lines()
+    stream.write("next")
+    finish_lines()
+    memory = stream.buffer
+    assert isinstance(memory, io.BytesIO)
+    assert [split(line)[1] for line in memory.getvalue().decode().split("\n")] == [
+        "50 %",
+        "next",
+        "",
+    ]
+
+
+@pytest.mark.parametrize("end", ["close", "detach"])
+def test_a_stream_that_a_task_has_closed_has_no_line_to_end(stream: NamedStream, end: str) -> None:
+    stream.write("50 %")
+    getattr(stream, end)()
+    finish_lines()

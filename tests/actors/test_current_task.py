@@ -1,0 +1,159 @@
+"""What runs now, what it has submitted, and what a recursive cancel reaches.
+
+What    Execution, current(), note_child() and cancel_children() on a real session.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextvars import copy_context
+from typing import Any
+
+import pytest
+
+from tests.actors.fakes import CALLER, FakeRuntime
+from tests.argument_records import submit_map
+from zray.actors import current_task
+from zray.client.task_context import Execution, Place
+from zray.protocol.ids import object_id
+from zray.protocol.specs import TaskSpec
+from zray.session.batches import TaskClass
+
+DONE = b"\x80done"
+
+
+def execution(number: int = 7) -> Execution:
+    return Execution(CALLER, number, "f", Place({}, []))
+
+
+@pytest.fixture
+def runtime() -> Any:
+    return FakeRuntime()
+
+
+@pytest.fixture
+def function(runtime) -> TaskClass:
+    return runtime.session.tasks.declare(TaskSpec(b"f", "f", {}, 1, 0, None, 0, {}, 0))
+
+
+@pytest.fixture
+def running() -> Iterator[Execution]:
+    """Return what the main thread runs."""
+    current_task.main = execution()
+    yield current_task.main
+    current_task.main = None
+
+
+# -- what runs -------------------------------------------------------------------------------------
+
+
+def test_a_range_counts_on_by_the_values_it_has():
+    run = execution(100)
+    assert run.task_id == object_id(CALLER, 100)
+    run.values = ["a", "b"]
+    assert run.at() == 102
+    assert run.task_id == object_id(CALLER, 102)
+
+
+def test_only_the_number_that_was_cancelled_is_cancelled():
+    run = execution(100)
+    run.values = []
+    run.cancelled = 101
+    assert not run.is_cancelled
+    run.values.append("a")
+    assert run.is_cancelled
+    run.values.append("b")
+    assert not run.is_cancelled
+
+
+def test_what_a_cancelled_run_submits_afterwards_is_wanted(runtime, running):
+    current_task.note_child(runtime, 3)
+    running.cancel(running.number)
+    current_task.note_child(runtime, 4)
+    assert running.unwanted == [3]
+
+
+def test_nothing_runs_outside_of_tasks():
+    assert current_task.current() is None
+
+
+def test_another_thread_or_coroutine_has_its_own_execution(running):
+    own = execution(8)
+    seen: dict[str, Execution | None] = {}
+
+    def method() -> None:
+        current_task.local.set(own)
+        seen["inside"] = current_task.current()
+
+    def look() -> None:
+        seen["beside"] = current_task.current()
+
+    for target in (method, look):
+        thread = threading.Thread(target=copy_context().run, args=(target,))
+        thread.start()
+        thread.join()
+    assert seen == {"inside": own, "beside": running}
+    assert current_task.current() is running
+
+
+# -- children --------------------------------------------------------------------------------------
+
+
+def test_children_are_noted_at_who_submitted_them(runtime, running):
+    for number in (1, 2, -3):
+        current_task.note_child(runtime, number)
+    assert running.children == [1, 2, -3]
+
+
+def test_what_no_task_has_submitted_is_noted_nowhere(runtime):
+    current_task.note_child(runtime, 1)
+    assert current_task.current() is None
+
+
+def test_children_that_have_ended_are_forgotten_now_and_then(
+    runtime, function, running, monkeypatch
+):
+    monkeypatch.setattr(current_task, "_CHILDREN_KEPT", 4)
+    session = runtime.session
+    task = session.tasks.submit(function, b"", None)
+    done = session.tasks.submit(function, b"", None)
+    session.tasks.close_open()
+    batch = submit_map(session, function, 3)
+    session.results[done] = DONE
+    call = session.tasks.take_numbers()
+    session.actors.by_number[call] = object()
+    never_heard_of = session.tasks.take_numbers()
+    for number in (task, done, call):
+        current_task.note_child(runtime, number)
+    assert running.children == [task, done, call]
+    current_task.note_child(runtime, -batch.first)
+    assert running.children == [task, call, -batch.first]
+    current_task.note_child(runtime, never_heard_of)
+    assert running.children == [task, call, -batch.first], "a fifth, and one has ended"
+
+
+def test_a_map_that_has_ended_is_forgotten(runtime, function, running, monkeypatch):
+    monkeypatch.setattr(current_task, "_CHILDREN_KEPT", 1)
+    batch = submit_map(runtime.session, function, 3)
+    current_task.note_child(runtime, -batch.first)
+    del runtime.session.tasks.batches[batch.first]
+    current_task.note_child(runtime, -batch.first)
+    assert running.children == []
+
+
+def test_every_child_and_each_unfinished_item_of_a_map_is_cancelled(runtime, function):
+    session = runtime.session
+    task = session.tasks.submit(function, b"", None)
+    batch = submit_map(session, function, 4)
+    batch.done[1] = 1
+    current_task.cancel_children(runtime, [task, -batch.first, -999])
+    assert runtime.cancelled == [
+        (task, True),
+        *((batch.first + item, True) for item in (0, 2, 3)),
+    ]
+
+
+def test_who_has_submitted_nothing_has_nothing_cancelled(runtime):
+    current_task.cancel_children(runtime, None)
+    assert runtime.cancelled == []

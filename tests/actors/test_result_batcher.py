@@ -1,0 +1,329 @@
+"""Results on their way out: what gathers, which messages become of it, and who is told.
+
+What    Outbound on a runtime without sockets: what lies in the outbox after gather(); and the
+        credit of generators.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgpack
+import pytest
+
+from tests.actors.fakes import CALLER, NODE, OTHER, FakeRuntime, task_range
+from zray.actors.result_batcher import Outbound
+from zray.protocol import messages
+from zray.protocol.ids import node_of
+from zray.protocol.limits import CALLS_MAX, RESULT_LINGER_US
+from zray.protocol.packing import pack_bytes
+
+ONE, TWO, BOOM = b"\x80one", b"\x80two", b"\x02boom"
+
+
+@pytest.fixture
+def runtime() -> Any:
+    return FakeRuntime()
+
+
+@pytest.fixture
+def outbound(runtime) -> Outbound:
+    return Outbound(runtime)
+
+
+# -- results ---------------------------------------------------------------------------------------
+
+
+def test_a_stream_of_results_to_another_node_gathers_for_longer_the_longer_it_lasts(
+    runtime, outbound
+):
+    far, lingered = task_range(client=b"far-caller", count=100), []
+    for low in range(0, 50, 10):
+        outbound.results(far, low, 10, [ONE] * 10, False, 50)
+        outbound.gather()
+        lingered.append(round(outbound.linger_s * 1e6))
+    assert lingered == [600, 1200, 2400, 2400, 2400]
+    outbound.results(far, 50, 1, [ONE], False, 50)
+    outbound.gather()
+    assert outbound.linger_s * 1e6 == RESULT_LINGER_US, "a slow one has no company"
+
+
+def test_results_for_processes_of_this_node_wait_for_longer_where_they_are_many(runtime, outbound):
+    """That have ended together, or were submitted together."""
+    runtime.node = node_of(NODE)
+    lingered = []
+    for batches in ((10,), (10,), (20, 20), (200,), (10,)):
+        for submitted in batches:
+            near, count = task_range(client=NODE[:4] + b"call", count=submitted), min(submitted, 20)
+            outbound.results(near, 0, count, [ONE] * count, False, 50)
+        outbound.gather()
+        lingered.append(round(outbound.linger_s * 1e6))
+    assert lingered == [RESULT_LINGER_US, RESULT_LINGER_US, 600, 1200, RESULT_LINGER_US]
+
+
+def test_results_go_to_the_caller_and_a_report_to_the_node(runtime, outbound):
+    outbound.results(task_range(), 3, 2, [ONE, TWO], False, 50)
+    assert runtime.left() == [], "they gather first"
+    outbound.gather()
+    assert runtime.left() == [
+        (CALLER, messages.RESULTS, [100, 3, 2, False, 50], (msgpack.packb([ONE, TWO]),)),
+        (NODE, messages.FINISHED, [[[CALLER, 100, 3, 5, 50]]], ()),
+    ]
+
+
+def test_several_results_are_several_messages_and_one_report(runtime, outbound):
+    outbound.results(task_range(), 0, 1, [ONE], False, 1)
+    outbound.results(task_range(first=200, client=OTHER), 4, 1, [BOOM], True, 2)
+    outbound.gather()
+    left = runtime.left()
+    assert [(peer, fields) for peer, _kind, fields, _payloads in left] == [
+        (CALLER, [100, 0, 1, False, 1]),
+        (OTHER, [200, 4, 1, True, 2]),
+        (NODE, [[[CALLER, 100, 0, 1, 1], [OTHER, 200, 4, 5, 2, [4]]]]),
+    ]
+
+
+def test_many_replies_to_one_caller_are_messages_of_a_bounded_size(runtime, outbound):
+    for number in range(CALLS_MAX + 3):
+        outbound.reply(CALLER, number, ONE, False)
+    outbound.gather()
+    numbers = [fields[0] for _peer, _kind, fields, _payloads in runtime.left()]
+    assert numbers == [list(range(CALLS_MAX)), list(range(CALLS_MAX, CALLS_MAX + 3))]
+
+
+def test_one_reply_leaves_at_once(runtime, outbound):
+    outbound.reply(CALLER, 7, ONE, False)
+    outbound.flush()
+    assert runtime.sent == [(CALLER, messages.REPLIES, [[7], [ONE], False], ())]
+    assert (outbound.unsent, runtime.flushed) == ([], 0)
+
+
+def test_a_reply_leaves_behind_what_it_may_refer_to(runtime, outbound):
+    outbound.reply(CALLER, 7, ONE, False)
+    runtime.session.outbox.call(messages.HOLD_FOR, b"an object", [])
+    outbound.flush()
+    assert (runtime.sent, runtime.flushed) == ([], 1)
+
+
+def test_replies_to_callers_elsewhere_are_noted_as_they_leave(runtime, outbound):
+    outbound.answers.met(CALLER)
+    outbound.answers.running[CALLER][7] = None
+    outbound.reply(CALLER, 7, ONE, False)
+    outbound.flush()
+    assert runtime.sent == [(CALLER, messages.REPLIES, [[7], [ONE], False], ())]
+    assert outbound.answers.again(CALLER, 7, 1, lost=lambda: BOOM) == [(7, ONE)]
+
+
+@pytest.mark.parametrize("count", [0, 2])
+def test_what_is_not_one_reply_leaves_by_a_flush(runtime, outbound, count):
+    for number in range(count):
+        outbound.reply(CALLER, number, ONE, False)
+    outbound.flush()
+    assert (runtime.sent, runtime.flushed) == ([], 1)
+
+
+def test_steps_of_one_range_that_follow_each_other_are_one_message(runtime, outbound):
+    work = task_range()
+    outbound.results(work, 0, 1, [ONE], False, 1)
+    outbound.results(work, 1, 2, [TWO, BOOM], True, 2)
+    outbound.results(work, 4, 1, [ONE], False, 4)
+    outbound.gather()
+    assert runtime.left() == [
+        (CALLER, messages.RESULTS, [100, 0, 3, True, 3], (msgpack.packb([ONE, TWO, BOOM]),)),
+        (CALLER, messages.RESULTS, [100, 4, 1, False, 4], (msgpack.packb([ONE]),)),
+        (NODE, messages.FINISHED, [[[CALLER, 100, 0, 3, 3, [2]], [CALLER, 100, 4, 5, 4]]], ()),
+    ]
+
+
+def test_long_outcomes_are_payloads_of_their_own_but_for_another_node(runtime, outbound):
+    runtime.node = node_of(NODE)
+    near, far = NODE[:4] + b"call", b"far-caller"
+    array = b"\x01" * 40_000
+    for client in (near, far):
+        outbound.results(task_range(client=client), 0, 2, [array, TWO], False, 1)
+    outbound.results(task_range(first=200, client=near), 0, 1, [array], False, 1)
+    outbound.gather()
+    assert [(peer, payloads) for peer, _kind, _fields, payloads in runtime.left()[:3]] == [
+        (near, (array, TWO)),
+        (far, (pack_bytes([array, TWO]),)),
+        (near, (pack_bytes([array]),)),
+    ]
+
+
+def test_long_replies_are_payloads_but_for_another_node(runtime, outbound):
+    runtime.node = node_of(NODE)
+    near, far = NODE[:4] + b"call", b"far-caller"
+    array = b"\x01" * 40_000
+    for client in (near, far):
+        outbound.reply(client, 1, array, False)
+        outbound.reply(client, 2, TWO, False)
+    outbound.gather()
+    outbound.reply(near, 3, array, False)
+    outbound.gather()
+    assert runtime.left() == [
+        (near, messages.REPLIES, [[1, 2], [], False], (array, TWO)),
+        (far, messages.REPLIES, [[1, 2], [array, TWO], False], ()),
+        (near, messages.REPLIES, [[3], [], False], (array,)),
+    ]
+
+
+def test_a_reply_between_two_steps_keeps_its_place(runtime, outbound):
+    work = task_range()
+    outbound.results(work, 0, 1, [ONE], False, 1)
+    outbound.reply(OTHER, 7, TWO, False)
+    outbound.results(work, 1, 1, [TWO], False, 1)
+    outbound.gather()
+    kinds = [(peer, kind) for peer, kind, _fields, _payloads in runtime.left()]
+    assert kinds == [
+        (CALLER, messages.RESULTS),
+        (CALLER, messages.RESULTS),
+        (OTHER, messages.REPLIES),
+        (NODE, messages.FINISHED),
+    ]
+
+
+def test_the_node_is_not_told_of_what_a_lease_holder_sent(runtime, outbound):
+    outbound.results(task_range(direct=True), 0, 1, [ONE], False, 1)
+    outbound.gather()
+    assert [message[:2] for message in runtime.left()] == [(CALLER, messages.RESULTS)]
+
+
+def test_values_of_a_map_go_as_the_one_list_they_are(runtime, outbound):
+    outbound.map_results(task_range(), 2, 3, b"pickled list", 9)
+    outbound.gather()
+    assert runtime.left() == [
+        (CALLER, messages.MAP_RESULTS, [100, 2, 3], (b"pickled list",)),
+        (NODE, messages.FINISHED, [[[CALLER, 100, 2, 5, 9]]], ()),
+    ]
+
+
+def test_replies_to_one_caller_are_one_message(runtime, outbound):
+    outbound.reply(CALLER, 1, ONE, False)
+    outbound.reply(OTHER, 1, TWO, False)
+    outbound.reply(CALLER, 2, TWO, False)
+    outbound.gather()
+    assert runtime.left() == [
+        (CALLER, messages.REPLIES, [[1, 2], [ONE, TWO], False], ()),
+        (OTHER, messages.REPLIES, [[1], [TWO], False], ()),
+    ]
+
+
+@pytest.mark.parametrize("at", [0, 1, 2])
+def test_one_special_reply_makes_the_message_special(runtime, outbound, at):
+    for number in range(3):
+        outbound.reply(CALLER, number, BOOM, number == at)
+    outbound.gather()
+    ((_peer, _kind, fields, _payloads),) = runtime.left()
+    assert fields == [[0, 1, 2], [BOOM] * 3, True]
+
+
+def test_what_has_left_does_not_leave_again(runtime, outbound):
+    outbound.reply(CALLER, 1, ONE, False)
+    outbound.results(task_range(), 0, 1, [ONE], False, 1)
+    outbound.gather()
+    assert len(runtime.left()) == 3
+    assert not outbound.unsent
+    outbound.gather()
+    assert runtime.left() == []
+    outbound.reply(CALLER, 2, TWO, False)
+    outbound.gather()
+    assert runtime.left() == [(CALLER, messages.REPLIES, [[2], [TWO], False], ())]
+
+
+def test_the_clock_of_what_gathers_starts_with_the_first(runtime, outbound, monkeypatch):
+    times = iter((1.0, 2.0, 3.0))
+    monkeypatch.setattr("zray.actors.result_batcher.time.monotonic", lambda: next(times))
+    outbound.started()
+    assert outbound.unsent
+    outbound.reply(CALLER, 1, ONE, False)
+    outbound.map_results(task_range(), 0, 1, b"", 1)
+    assert (bool(outbound.unsent), outbound.since) == (True, 1.0)
+    outbound.gather()
+    outbound.results(task_range(), 0, 1, [ONE], False, 1)
+    assert (bool(outbound.unsent), outbound.since) == (True, 2.0)
+
+
+@pytest.mark.parametrize(("returns", "copies"), [(0, 1), (1, 1), (3, 3)])
+def test_a_cancelled_item_is_told_at_once_and_to_its_caller_alone(
+    runtime, outbound, returns, copies
+):
+    outbound.cancelled(task_range(returns=returns), 4, BOOM)
+    assert runtime.left() == [
+        (CALLER, messages.RESULTS, [100, 4, 1, True, 0], (msgpack.packb([BOOM] * copies),))
+    ]
+    assert runtime.flushed == 1
+
+
+# -- generators ------------------------------------------------------------------------------------
+
+
+def test_an_item_leaves_at_once(runtime, outbound):
+    outbound.begin_stream(CALLER, 5)
+    assert outbound.yield_item(CALLER, 5, 0, ONE, backlog=2)
+    assert runtime.left() == [(CALLER, messages.YIELDED, [5, 0, ONE], ())]
+    assert runtime.flushed == 1
+
+
+def test_a_generator_waits_while_its_consumer_is_a_backlog_behind(runtime, outbound):
+    outbound.begin_stream(CALLER, 5)
+    arrivals = [lambda: outbound.consumed(CALLER, 5, 1), lambda: outbound.consumed(CALLER, 5, 2)]
+    runtime.arrivals.extend(arrivals)
+    assert outbound.yield_item(CALLER, 5, 0, ONE, backlog=2)
+    assert len(runtime.arrivals) == 2, "there is room for one more"
+    assert outbound.yield_item(CALLER, 5, 1, ONE, backlog=2)
+    assert len(runtime.arrivals) == 1
+    assert outbound.yield_item(CALLER, 5, 2, ONE, backlog=2)
+    assert not runtime.arrivals
+
+
+def test_a_generator_whose_consumer_has_gone_is_told_so(runtime, outbound):
+    outbound.begin_stream(CALLER, 5)
+    runtime.arrivals.append(lambda: outbound.consumed(CALLER, 5, -1))
+    assert not outbound.yield_item(CALLER, 5, 0, ONE, backlog=1)
+    assert outbound.is_abandoned(CALLER, 5)
+
+
+def test_how_far_a_consumer_is_does_not_go_back(outbound):
+    outbound.begin_stream(CALLER, 5)
+    outbound.consumed(CALLER, 5, 4)
+    outbound.consumed(CALLER, 5, 3)
+    assert outbound.has_room(CALLER, 5, sent=4, backlog=1)
+    assert not outbound.has_room(CALLER, 5, sent=5, backlog=1)
+
+
+def test_streams_of_one_number_belong_to_their_callers(outbound):
+    outbound.begin_stream(CALLER, 5)
+    outbound.begin_stream(OTHER, 5)
+    outbound.consumed(OTHER, 5, -1)
+    assert outbound.is_abandoned(OTHER, 5)
+    assert not outbound.is_abandoned(CALLER, 5)
+
+
+def test_whoever_asked_is_called_back_when_the_consumer_moves_until_the_end(outbound):
+    moves: list[int] = []
+    outbound.begin_stream(CALLER, 5)
+    outbound.consumed(CALLER, 5, 1)
+    outbound.on_consumed(CALLER, 5, lambda: moves.append(1))
+    outbound.consumed(CALLER, 5, 2)
+    outbound.consumed(CALLER, 5, -1)
+    assert len(moves) == 2
+    outbound.end_stream(CALLER, 5)
+    outbound.begin_stream(CALLER, 5)  # Tried again: the callback was of the first try.
+    outbound.consumed(CALLER, 5, 1)
+    assert len(moves) == 2
+
+
+def test_an_ended_generator_keeps_nothing_and_hears_nothing(outbound):
+    outbound.begin_stream(CALLER, 5)
+    outbound.end_stream(CALLER, 5)
+    outbound.consumed(CALLER, 5, 3)
+    assert outbound.is_abandoned(CALLER, 5)
+    assert outbound.has_room(CALLER, 5, sent=99, backlog=1), "nothing waits for its consumer"
+    assert outbound._credit == {}
+
+
+def test_a_generator_that_is_tried_again_begins_with_no_credit(outbound):
+    outbound.begin_stream(CALLER, 5)
+    outbound.consumed(CALLER, 5, 9)
+    outbound.begin_stream(CALLER, 5)
+    assert not outbound.has_room(CALLER, 5, sent=1, backlog=1)

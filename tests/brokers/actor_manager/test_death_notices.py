@@ -1,0 +1,51 @@
+"""News of actors: who is idle hears of a life's end before the next call is sent to it.
+
+What    States in; what is told by the lifeline and what is sent to the mailbox.
+"""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import pytest
+
+from zray.brokers.actor_manager.death_notices import tell_states
+from zray.brokers.actor_manager.manager import ALIVE, RESTARTING, STARTING
+from zray.brokers.processes.sender import Post
+from zray.protocol import messages
+
+ACTOR, CALLER, WORKER = b"a" * 16, b"c" * 8, b"w" * 8
+
+
+class Heard:
+    """In the place of a node."""
+
+    def __init__(self) -> None:
+        self.told: list[Any] = []
+
+    def tell(self, process: bytes, kind: int, *fields: Any) -> None:
+        assert (process, kind) == (CALLER, messages.LIVES_OVER)
+        self.told += fields
+
+    def send(self, process: bytes, kind: int, rows: list[Any]) -> None:
+        assert (process, kind, len(rows)) == (CALLER, messages.ACTOR_STATE, 1)
+
+
+@pytest.mark.parametrize(
+    ("state", "incarnation", "begun", "told"),
+    [
+        (RESTARTING, 1, None, [[[ACTOR, 0]]]),
+        (STARTING, 2, None, [[[ACTOR, 1]]]),
+        (STARTING, 0, None, []),
+        (RESTARTING, 1, 7, []),
+        (ALIVE, 1, None, []),
+    ],
+    ids=["it waits for a place", "it has one at once", "first life", "it is known", "old news"],
+)
+def test_the_end_of_a_life_is_told_where_nobody_knows_what_had_begun(
+    state: str, incarnation: int, begun: int | None, told: list[Any]
+) -> None:
+    node = Heard()
+    row = [ACTOR, state, WORKER, "endpoint", incarnation, b"", begun]
+    tell_states(cast(Post, node), CALLER, [row])
+    assert node.told == told

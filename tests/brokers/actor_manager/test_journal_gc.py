@@ -1,0 +1,73 @@
+"""A journal is collected when its actor is certainly dead, and never on a suspicion."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zray.brokers.actor_manager.journal_gc import ROUND_S, JournalCollector
+from zray.brokers.peers.membership import Membership, NodeRow
+from zray.brokers.peers.successors import Successors
+
+OWN, HOME, HEIR = (bytes([each]) * 4 + bytes(4) for each in (1, 2, 3))
+ACTOR = HOME[:4] + bytes(11) + b"a"
+
+
+class World:
+    """A node with one journal of an actor of HOME, which is also the only voter."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.membership = Membership(OWN)
+        self.membership.table_read([NodeRow(each, 1, "", True) for each in (OWN, HOME, HEIR)], 0.0)
+        self.linked = {HOME, HEIR}
+        self.successors = Successors(self.membership, self.linked, lambda: HOME)
+        self.journals, self.own = [ACTOR], set[bytes]()
+        self.asked: list[Any] = []
+        self.collector = JournalCollector(
+            self.membership,
+            stored=lambda: list(self.journals),
+            home=self.successors.home,
+            is_own=self.own.__contains__,
+            ask=lambda _actor, then: self.asked.append(then),
+            remove=self.journals.remove,
+        )
+
+    def sweep(self) -> list[bytes]:
+        self.now += ROUND_S
+        self.collector.sweep(self.now)
+        return self.journals
+
+    def home_dies(self, successor: bytes = b"") -> None:
+        self.linked.discard(HOME)
+        self.membership.table_changed(NodeRow(HOME, 1, "", False, successor=successor), self.now)
+
+
+def test_the_home_is_asked_until_it_says_that_the_actor_is_dead() -> None:
+    world = World()
+    for answer in ((1, None), (0, TimeoutError()), (0, None)):
+        assert world.sweep() == world.sweep() == [ACTOR]
+        (then,) = world.asked
+        world.asked.clear()
+        then(*answer)
+    assert world.journals == []
+
+
+def test_a_lost_link_to_the_home_removes_nothing_and_its_death_does() -> None:
+    world = World()
+    world.sweep()
+    world.linked.discard(HOME)
+    world.asked.pop()(0, None)
+    assert world.sweep() == [ACTOR]
+    world.home_dies()
+    assert world.sweep() == []
+
+
+def test_a_successor_decides_only_when_it_has_taken_over() -> None:
+    world = World()
+    world.home_dies(OWN)
+    assert world.sweep() == [ACTOR]
+    world.own.add(ACTOR)
+    world.successors.said(OWN, [HOME])
+    assert world.sweep() == [ACTOR]
+    world.own.clear()
+    assert world.sweep() == []

@@ -1,0 +1,239 @@
+"""Journals of actors that live on one node, and their copies on another: who says what to whom."""
+
+from __future__ import annotations
+
+import errno
+from collections import deque
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from zray.brokers.actor_manager import journal_replication
+from zray.brokers.actor_manager.journal_replication import Journals
+from zray.protocol import messages, peer_messages
+from zray.protocol.ids import node_id, object_id, worker_id
+from zray.store.journal import (
+    DONE,
+    Journal,
+    Part,
+    is_partial,
+    journal_path,
+    read_journal,
+    write_part,
+)
+
+HOME, HOST = node_id(b"home"), node_id(b"host")
+ACTOR = object_id(worker_id(HOME, 1), 7)
+WORKER = worker_id(HOST, 3)
+
+
+class World:
+    """Two nodes, and what is on its way between them."""
+
+    def __init__(self, folder: Path) -> None:
+        self.sent: deque[tuple[bytes, int, tuple[Any, ...]]] = deque()
+        self.told: list[tuple[Any, ...]] = []
+        self.host_of = HOST
+        self.is_cut_off = False
+        self.nodes = {node: self.node(node, folder) for node in (HOME, HOST)}
+
+    def node(self, node: bytes, folder: Path) -> Journals:
+        (folder / node.hex()).mkdir()
+        others = _Others(self, node)
+        directory = str(folder / node.hex())
+        return Journals(
+            node,
+            directory,
+            cast("Any", others),
+            cast("Any", self),
+            host=lambda _actor: self.host_of,
+        )
+
+    def tell(self, process: bytes, kind: int, *fields: Any) -> None:
+        self.told.append((process, kind, *fields))
+
+    def deliver(self) -> None:
+        """Bring what is on its way, and what follows from that."""
+        while self.sent:
+            self.deliver_one()
+
+    def deliver_one(self) -> None:
+        node, kind, fields = self.sent.popleft()
+        its = self.nodes[node]
+        other = HOST if node == HOME else HOME
+        if kind in (peer_messages.JOURNAL_PART, peer_messages.JOURNAL_GIVEN):
+            actor, file, is_first, begin, done, begun, data, page = fields
+            part = Part(file, is_first, begin, data, page, done, begun)
+            take = its.arrived if kind == peer_messages.JOURNAL_PART else its.given
+            take(other, actor, part)
+        elif kind == peer_messages.JOURNAL_REFUSED:
+            its.refused(other, *fields)
+        else:
+            assert kind == peer_messages.JOURNAL_HAS
+            its.kept(other, *fields)
+
+
+class _Others:
+    def __init__(self, world: World, node: bytes) -> None:
+        self._world = world
+
+    def send(self, node: bytes, kind: int, *fields: Any, payloads: tuple[Any, ...] = ()) -> bool:
+        if not self._world.is_cut_off:
+            self._world.sent.append((node, kind, (*fields, *payloads)))
+        return not self._world.is_cut_off
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> World:
+    return World(tmp_path)
+
+
+def written(folder: Path, count: int) -> Journal:
+    journal = Journal(journal_path(str(folder / HOST.hex()), ACTOR), create=True)
+    for number in range(1, count + 1):
+        journal.append(1, bytes([number]) * 300_000)
+        journal.cells[DONE] = number
+    return journal
+
+
+def copy_in(folder: Path) -> list[tuple[int, bytes]]:
+    return list(read_journal(journal_path(str(folder / HOME.hex()), ACTOR)))
+
+
+def test_replies_may_go_when_the_copy_has_their_calls(world: World, tmp_path: Path) -> None:
+    journal = written(tmp_path, 9)
+    world.nodes[HOST].grown(WORKER, ACTOR)
+    assert not world.told
+    world.deliver()
+    assert world.told == [(WORKER, messages.JOURNAL_KEPT, ACTOR, 9, 0, 0)]
+    assert copy_in(tmp_path) == list(journal.records())
+
+
+def test_what_grows_meanwhile_goes_with_the_next_part(world: World, tmp_path: Path) -> None:
+    journal = written(tmp_path, 1)
+    for number in range(2, 5):
+        world.nodes[HOST].grown(WORKER, ACTOR)
+        journal.append(1, b"more")
+        journal.cells[DONE] = number
+    assert len(world.sent) == 1
+    world.nodes[HOST].grown(WORKER, ACTOR)
+    world.deliver()
+    assert [calls for *_who, calls, _begun, _question in world.told] == [1, 4]
+
+
+def test_a_link_that_comes_back_is_told_all_again(world: World, tmp_path: Path) -> None:
+    journal = written(tmp_path, 3)
+    world.is_cut_off = True
+    world.nodes[HOST].grown(WORKER, ACTOR)
+    assert not world.sent
+    world.is_cut_off = False
+    world.nodes[HOST].node_joined(HOME)
+    world.deliver()
+    assert [calls for *_who, calls, _begun, _question in world.told] == [3]
+    assert copy_in(tmp_path) == list(journal.records())
+
+
+def test_a_host_that_was_cut_off_has_no_say_in_the_next_life(world: World, tmp_path: Path) -> None:
+    written(tmp_path, 3)
+    world.nodes[HOST].grown(WORKER, ACTOR)
+    world.deliver()
+    before = copy_in(tmp_path)
+    written(tmp_path, 5)
+    world.nodes[HOST].grown(WORKER, ACTOR)
+    world.host_of = HOME  # It has begun there meanwhile.
+    world.deliver()
+    assert copy_in(tmp_path) == before
+    assert len(world.told) == 1
+
+
+def test_a_part_that_comes_before_word_of_its_actor_is_sent_again(
+    world: World, tmp_path: Path
+) -> None:
+    """As when the actor's home is dead, and this node hears later than others who succeeds it."""
+    written(tmp_path, 3)
+    host = world.nodes[HOST]
+    world.host_of = b""
+    host.grown(WORKER, ACTOR)
+    world.deliver()
+    assert not world.told
+    world.host_of = HOST
+    host.look()
+    world.deliver()
+    assert [calls for *_who, calls, _begun, _question in world.told] == [3]
+
+
+# -- disks without room ----------------------------------------------------------------------------
+
+
+@pytest.fixture
+def full_disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[bool]]:
+    """Return a list: while it is not empty no part can be written."""
+    full = [True]
+
+    def write(path: str, part: Part) -> None:
+        if full:
+            Path(f"{path}.copy").touch()
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write_part(path, part)
+
+    monkeypatch.setattr(journal_replication, "write_part", write)
+    yield full
+    assert not full
+
+
+def test_a_part_without_room_is_sent_again(
+    world: World, tmp_path: Path, full_disk: list[bool]
+) -> None:
+    journal = written(tmp_path, 3)
+    host = world.nodes[HOST]
+    host.grown(WORKER, ACTOR)
+    world.deliver()
+    host.look()
+    world.deliver()
+    assert not world.told, "nobody has what these replies say"
+    assert "No space left" in host.why_held(WORKER)
+    full_disk.clear()
+    host.look()
+    world.deliver()
+    assert [calls for *_who, calls, _begun, _question in world.told] == [3]
+    assert copy_in(tmp_path) == list(journal.records())
+    assert not host.why_held(WORKER)
+
+
+def test_a_journal_for_the_next_life_is_whole_or_asked_for_again(
+    world: World, tmp_path: Path, full_disk: list[bool]
+) -> None:
+    """Parts that come behind a missing one are no journal."""
+    journal = written(tmp_path, 9)
+    path = Path(journal_path(str(tmp_path / HOST.hex()), ACTOR))
+    path.rename(journal_path(str(tmp_path / HOME.hex()), ACTOR))
+    home, host = world.nodes[HOME], world.nodes[HOST]
+    home.give(ACTOR, HOST)
+    assert len(world.sent) > 1
+    world.deliver_one()
+    full_disk.clear()
+    world.deliver()
+    assert is_partial(str(path)), "its life may not begin"
+    host.look()
+    world.deliver()
+    assert not is_partial(str(path))
+    assert list(read_journal(str(path))) == list(journal.records())
+    host.look()
+    assert not world.sent
+
+
+def test_an_actor_hears_that_its_objects_are_at_two_nodes(world: World, tmp_path: Path) -> None:
+    """Its journal may have got there before them; what a former life had asked counts no more."""
+    written(tmp_path, 3)
+    host = world.nodes[HOST]
+    host.grown(WORKER, ACTOR)
+    world.deliver()
+    host.copied(ACTOR, 7)
+    host.copied(ACTOR, 2)
+    assert [(calls, question) for *_who, calls, _begun, question in world.told] == [
+        (3, 0),
+        (3, 7),
+        (3, 7),
+    ]

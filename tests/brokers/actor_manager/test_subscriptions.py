@@ -1,0 +1,196 @@
+"""Who watches actors of other nodes, and what each is told of them.
+
+What    What a home says in; what processes of this node are sent, and what homes are asked.
+"""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from zray.brokers.actor_manager.subscriptions import ActorWatchers
+from zray.brokers.peers.members import Members
+from zray.brokers.processes.registry import Processes
+from zray.brokers.processes.sender import Post
+from zray.protocol import messages
+from zray.protocol.ids import node_id, node_of, process_id
+
+HOME, HOST = node_id(b"home"), node_id(b"host")
+ACTOR, OTHER = HOME + b"actor 01", HOME + b"actor 02"
+WORKER = process_id(HOST, b"work")
+ONE, TWO = b"here one", b"here two"
+
+
+class World(dict[bytes, Any]):
+    """What ActorWatchers sees of a node: its members, its post and its processes."""
+
+    def __init__(self) -> None:
+        super().__init__({HOME: None, HOST: None})
+        self.asked: list[Any] = []
+        self.told: list[Any] = []
+        post: Any = SimpleNamespace(send=self._tell, tell=self._tell)
+        self.lost: dict[bytes, bytes | None] = {}
+        """Homes that can't be reached, and who has their books; b"": nobody; None: who knows."""
+        self.here: list[Any] = []
+        self.watchers = ActorWatchers(
+            cast(Members, self),
+            cast(Post, post),
+            Processes(),
+            home=self._home,
+            watch_here=lambda process, actor: self.here.append((process, actor)),
+        )
+
+    def _home(self, actor: bytes) -> bytes | None:
+        home = node_of(actor)
+        return home if home in self else self.lost.get(home, b"")
+
+    def send(self, node: bytes, kind: int, *fields: Any) -> None:
+        self.asked.append((node, kind, *fields))
+
+    def _tell(self, process: bytes, kind: int, *fields: Any) -> None:
+        self.told.append((process, kind, *fields))
+
+    def lives(self, actor: bytes = ACTOR, begun: dict[bytes, int] | None = None) -> None:
+        self.watchers.heard([[actor, "ALIVE", WORKER, None, 1, b"", begun]])
+
+    def heard(self) -> list[Any]:
+        told, self.told = self.told, []
+        return told
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def test_a_home_is_asked_and_its_word_goes_to_who_has_asked(world: World) -> None:
+    world.watchers.watch(ONE, ACTOR)
+    assert world.asked == [(HOME, messages.WATCH_ACTOR, ACTOR)]
+    world.lives()
+    world.lives(OTHER)
+    row = [ACTOR, "ALIVE", WORKER, "", 1, b"", None]
+    assert world.heard() == [(ONE, messages.ACTOR_STATE, [row])]
+
+
+def test_each_caller_hears_of_its_own_last_call_that_had_begun(world: World) -> None:
+    for process in (ONE, TWO):
+        world.watchers.watch(process, ACTOR)
+    world.lives(begun={ONE: 7})
+    assert [(process, rows[0][-1]) for process, _kind, rows in world.heard()] == [
+        (ONE, 7),
+        (TWO, 0),
+    ]
+
+
+def test_an_actor_of_a_node_that_is_not_there_is_dead(world: World) -> None:
+    del world[HOME]
+    world.watchers.watch(ONE, ACTOR)
+    ((process, kind, ((actor, state, *_where, cause, _begun),)),) = world.heard()
+    assert (process, kind, actor, state) == (ONE, messages.ACTOR_STATE, ACTOR, "DEAD")
+    assert b"the node that made it is not there" in cause
+    assert not world.asked
+    assert not world.watchers.by_actor
+
+
+def test_the_death_of_a_worker_is_told_once_to_who_knew_of_an_actor_there(world: World) -> None:
+    world.watchers.watch(ONE, ACTOR)
+    world.lives()
+    world.heard()
+    world.watchers.worker_died(HOST, WORKER, "killed")
+    world.watchers.worker_died(HOME, WORKER, "killed")
+    assert world.heard() == [(ONE, messages.PROCESS_DIED, WORKER, "killed")]
+
+
+def test_a_borrower_speaks_only_for_actors_whose_home_it_is(world: World) -> None:
+    world.watchers.watch(ONE, ACTOR)
+    world.lives()
+    world.heard()
+    world.watchers.worker_died(node_id(b"else"), WORKER, "killed")
+    assert not world.heard()
+
+
+def test_with_a_home_its_actors_die_and_with_a_host_the_workers_there(world: World) -> None:
+    world.watchers.watch(ONE, ACTOR)
+    world.lives()
+    world.heard()
+    world.watchers.node_lost(HOST, "gone")
+    assert world.heard() == [(ONE, messages.PROCESS_DIED, WORKER, "gone")]
+    world.lives()
+    world.heard()
+    del world[HOME]
+    world.watchers.node_lost(HOME, "gone")
+    ((process, kind, ((actor, state, *_rest),)),) = world.heard()
+    assert (process, kind, actor, state) == (ONE, messages.ACTOR_STATE, ACTOR, "DEAD")
+    assert not world.watchers.by_actor
+    assert not world.watchers.by_place
+
+
+def test_callers_have_no_place_to_call_before_its_node_can_be_reached(world: World) -> None:
+    """Its home can reach the host, and this node can't: what was said to it would be lost."""
+    world.watchers.watch(ONE, ACTOR)
+    del world[HOST]
+    world.watchers.node_lost(HOST, "its connection ended")
+    world.lives()
+    assert world.heard() == [
+        (ONE, messages.ACTOR_STATE, [[ACTOR, "ALIVE", WORKER, None, 1, b"", None]])
+    ]
+    world.asked.clear()
+    world[HOST] = None
+    world.watchers.node_joined(HOST)
+    assert world.asked == [(HOME, messages.WATCH_ACTOR, ACTOR)]
+    world.lives()
+    assert world.heard() == [
+        (ONE, messages.ACTOR_STATE, [[ACTOR, "ALIVE", WORKER, "", 1, b"", None]])
+    ]
+
+
+def test_who_has_left_is_told_nothing(world: World) -> None:
+    world.watchers.watch(ONE, ACTOR)
+    world.lives()
+    world.heard()
+    world.watchers.process_left(ONE)
+    world.lives()
+    world.watchers.worker_died(HOST, WORKER, "killed")
+    assert not world.heard()
+
+
+def test_who_watches_hears_of_an_actor_from_the_successor_of_its_home(world: World) -> None:
+    world.watchers.watch(ONE, ACTOR)
+    world.asked.clear()
+    del world[HOME]
+    world.lost[HOME] = None
+    world.watchers.node_lost(HOME, "gone")
+    world.watchers.watch(TWO, ACTOR)
+    world.watchers.look()
+    assert not world.heard()
+    assert not world.asked
+    world.lost[HOME] = HOST
+    world.watchers.look()
+    assert world.asked == [(HOST, messages.WATCH_ACTOR, ACTOR)]
+    world.lives()
+    assert [process for process, *_what in world.heard()] == [ONE, TWO]
+    world.watchers.look()
+    assert len(world.asked) == 1
+
+
+def test_what_this_node_takes_on_is_watched_here(world: World) -> None:
+    world.watchers.watch(ONE, ACTOR)
+    del world[HOME]
+    world.lost[HOME] = node_id(b"here")
+    world.watchers.node_lost(HOME, "gone")
+    assert world.here == [(ONE, ACTOR)]
+    assert not world.watchers.by_actor
+
+
+def test_an_actor_without_a_home_is_dead_when_nobody_takes_it_on(world: World) -> None:
+    world.watchers.watch(ONE, ACTOR)
+    del world[HOME]
+    world.lost[HOME] = None
+    world.watchers.node_lost(HOME, "gone")
+    world.lost[HOME] = b""
+    world.watchers.look()
+    ((_process, _kind, ((_actor, state, *_rest),)),) = world.heard()
+    assert state == "DEAD"
+    assert not world.watchers.homeless

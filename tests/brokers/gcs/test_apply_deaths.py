@@ -1,0 +1,218 @@
+"""The end of a node that takes more than one entry of the log."""
+
+from __future__ import annotations
+
+import pytest
+
+from zray.brokers.gcs import apply_deaths
+from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
+from zray.protocol.limits import NODE_LEASE_S
+
+NODE = b"node" + bytes(4)
+HEIR = b"heir" + bytes(4)
+MANY = 23
+ROWS = 5
+
+
+@pytest.fixture
+def commits(world, monkeypatch):
+    """The changes of each commit of the first life, with parts of a few rows."""
+    monkeypatch.setattr(apply_deaths, "SLICE_ROWS", ROWS)
+    made = []
+    commit = world.store.commit
+    monkeypatch.setattr(
+        world.store, "commit", lambda changes: made.append(list(changes)) or commit(changes)
+    )
+    return made
+
+
+def actor(number: int) -> bytes:
+    return NODE[:4] + b"driv" + number.to_bytes(8, "big")
+
+
+def populated(world, node, **details):
+    """Have a node with named actors, and a job."""
+    session = world.client(node[:4])
+    session.join(node)
+    for number in range(MANY):
+        record = {"actor_id": actor(number), "class_id": b"c", "name": f"a{number}"}
+        session.start("ACTOR_REGISTER", {**record, "node_id": node, **details})
+    session.start("JOB_START", {"job_id": node[:4] + b"driv"})
+    session.session.flush()
+    world.settle()
+    return session
+
+
+def states(world) -> list[str]:
+    rows = world.store.scan("actors").entries
+    return [ActorRecord.unpack(entry.value).state for _key, entry in rows]
+
+
+def dies(world, session):
+    session.is_connected = False
+    world.replica.disconnected(session.name)
+
+
+def test_the_death_comes_first_and_its_actors_in_parts(world, commits):
+    node = populated(world, NODE)
+    del commits[:]
+    dies(world, node)
+    world.run()
+    assert NodeRecord.unpack(world.store.get("nodes", NODE).value).state == "dead"
+    assert states(world).count("dead") == ROWS
+    while world.replica.has_requests:
+        world.run()
+    assert set(states(world)) == {"dead"}
+    assert max(map(len, commits)) <= ROWS + 2
+    died = [change.key for each in commits for change in each if change.table == "actors"]
+    assert sorted(died) == [actor(number) for number in range(MANY)], "each once"
+    assert not world.store.scan(apply_deaths.RESTS).entries
+    job = JobRecord.unpack(world.store.get("jobs", NODE[:4] + b"driv").value)
+    assert job.state == "failed"
+
+
+@pytest.mark.parametrize("commits_before", range(1, 7))
+def test_who_leads_next_goes_on_where_the_last_one_ended(world, commits, commits_before):
+    node = populated(world, NODE)
+    del commits[:]
+    dies(world, node)
+    for _ in range(commits_before):
+        world.run()
+    done = states(world).count("dead")
+    assert done == min(MANY, ROWS * commits_before)
+    world.open()
+    world.run()
+    assert states(world).count("dead") == min(MANY, done + ROWS)
+    world.passes(3.0)
+    assert set(states(world)) == {"dead"}
+    assert not world.store.scan("names").entries, "a name is forgotten"
+
+
+def test_what_a_successor_has_taken_on_meanwhile_stays_as_it_is(world, commits):
+    heir = world.client(b"heir")
+    heir.join(HEIR)
+    node = populated(world, NODE, outlives_home=True, restarts_left=1)
+    assert node.ask("SUCCESSOR", NODE, 1, HEIR)
+    place = apply_deaths.job_place(NODE[:4] + b"driv")
+    node.ask("TRANSACT", [], [["put", "cluster", place, b"old"]], [])
+    dies(world, node)
+    world.run()
+    last = actor(MANY - 1)
+    world.arrive(b"heir", heir_frame(heir, last, place))
+    world.run()
+    while world.replica.has_requests:
+        world.run()
+    record = ActorRecord.unpack(world.store.get("actors", last).value)
+    assert (record.state, record.node_id) == ("alive", HEIR)
+    assert states(world).count("restarting") == MANY - 1
+    assert world.store.get("cluster", place).value == b"new"
+    assert NodeRecord.unpack(world.store.get("nodes", HEIR).value).inherited == [NODE[:4]]
+
+
+def heir_frame(heir, last, place):
+    """What the successor says at once."""
+    heir.start("ACTOR_UPDATE", last, {"node_id": HEIR, "state": "alive"})
+    heir.start("TRANSACT", [], [["put", "cluster", place, b"new"]], [])
+    heir.session.flush()
+    (frame,) = heir.sent
+    heir.sent = []
+    return frame
+
+
+def test_the_end_of_the_successor_waits_for_what_is_left_of_the_first(world, commits):
+    """Nobody has told it yet of the actors that it was to take on."""
+    heir = world.client(b"heir")
+    heir.join(HEIR)
+    node = populated(world, NODE, outlives_home=True, restarts_left=1)
+    assert node.ask("SUCCESSOR", NODE, 1, HEIR)
+    dies(world, node)
+    world.run()
+    dies(world, heir)
+    while world.replica.has_requests:
+        world.run()
+    assert set(states(world)) == {"dead"}
+
+
+def test_names_wait_until_all_actors_have_ended(world, commits):
+    """Who does not look again would leave them taken for ever."""
+    node = populated(world, NODE)
+    node.is_connected = False
+    world.now += NODE_LEASE_S + 0.5  # Its lease is over long before the last part is done.
+    while world.replica.has_requests or world.replica.machine.alive:
+        world.now += 0.001
+        world.run()
+    world.passes(1.0)
+    assert set(states(world)) == {"dead"}
+    assert not world.store.scan("names").entries
+
+
+@pytest.mark.parametrize("leads_on", [True, False])
+def test_names_are_freed_of_a_node_that_is_back_before_that(world, leads_on):
+    node = populated(world, NODE)
+    dies(world, node)
+    assert world.client(b"back").join(NODE) == 2  # With the death in one batch.
+    kept = NODE[:4] + b"next" + bytes(8)
+    back = world.clients[b"back"]
+    back.ask("ACTOR_REGISTER", {"actor_id": kept, "class_id": b"c", "name": "k", "node_id": NODE})
+    assert back.ask("ACTOR_END", kept, True)
+    assert len(world.store.scan("names").entries) == MANY + 1
+    if not leads_on:
+        world.open()
+    world.passes(NODE_LEASE_S + 1)
+    left = [entry.value for _key, entry in world.store.scan("names").entries]
+    assert left == [kept], "its new life frees the names of its own actors"
+
+
+def test_names_are_freed_of_what_a_node_had_inherited_that_is_back(world):
+    heir = world.client(b"heir")
+    heir.join(HEIR)
+    node = populated(world, NODE, outlives_home=True, restarts_left=1)
+    assert node.ask("SUCCESSOR", NODE, 1, HEIR)
+    dies(world, node)
+    world.passes(NODE_LEASE_S + 1)
+    assert set(states(world)) == {"restarting"}
+    dies(world, heir)
+    assert world.client(b"back").join(HEIR) == 2
+    assert set(states(world)) == {"dead"}
+    world.passes(NODE_LEASE_S + 1)
+    assert not world.store.scan("names").entries
+
+
+def records(world) -> dict[bytes, tuple[str, bytes]]:
+    rows = [ActorRecord.unpack(entry.value) for _key, entry in world.store.scan("actors").entries]
+    return {row.actor_id: (row.state, row.keeper) for row in rows}
+
+
+@pytest.mark.parametrize("rows", [ROWS, 10 * MANY])
+def test_a_home_that_is_back_and_its_successor_end_each_with_its_own_actors(
+    world, monkeypatch, rows
+):
+    monkeypatch.setattr(apply_deaths, "SLICE_ROWS", rows)
+    heir = world.client(b"heir")
+    heir.join(HEIR)
+    lives = {"outlives_home": True, "restarts_left": 5}
+    node = populated(world, NODE, **lives)
+    assert node.ask("SUCCESSOR", NODE, 1, HEIR)
+    dies(world, node)
+    world.passes(NODE_LEASE_S + 1)
+    for number in range(MANY):
+        heir.ask("ACTOR_UPDATE", actor(number), {"state": "alive", "node_id": HEIR})
+    own = NODE[:4] + b"next" + bytes(8)
+    for life in (2, 3):
+        back = world.client(b"back%d" % life)
+        assert back.join(NODE) == life
+        record = {"actor_id": own, "class_id": b"c", "name": f"own{life}", "node_id": NODE}
+        back.ask("ACTOR_REGISTER", record)
+        if life == 3:
+            break
+        dies(world, back)
+        world.passes(NODE_LEASE_S + 1)
+        found = records(world)
+        assert found.pop(own) == ("dead", b"")
+        assert set(found.values()) == {("alive", HEIR)}, "they are not of the life that has ended"
+        own = NODE[:4] + b"last" + bytes(8)
+    dies(world, heir)
+    world.passes(NODE_LEASE_S + 1)
+    found = records(world)
+    assert found.pop(own) == ("pending", b""), "its home is back"
+    assert {state for state, _keeper in found.values()} == {"dead"}

@@ -1,0 +1,165 @@
+"""What is large holds nobody up: many values in one question, and beats during a commit."""
+
+from __future__ import annotations
+
+import threading
+import time
+
+import pytest
+
+from zray.brokers.gcs.backup import next_part, rows_in
+from zray.brokers.gcs.heartbeat_thread import Relief
+from zray.brokers.gcs.requests import BATCH_BYTES_MAX, Requests
+from zray.brokers.gcs.snapshot import PAGE_BYTES
+from zray.brokers.gcs.state_machine import READ_BYTES_MAX, Request
+from zray.brokers.gcs.wire import RENEWED, unpack
+from zray.brokers.storage.store import Entry
+from zray.net.gcs_stream import FRAME_BYTES_MAX, GcsEndpoint, GcsPeer
+from zray.protocol.limits import NODE_LEASE_S
+
+NODE = b"node" + bytes(4)
+MIB = 1 << 20
+
+
+@pytest.mark.parametrize("question", [("KV_GET", "", b"large"), ("GET", "kv", b"\0large")])
+def test_many_large_values_that_are_asked_for_at_once_come_in_several_answers(world, question):
+    assert READ_BYTES_MAX + Entry.VALUE_BYTES_MAX + MIB < FRAME_BYTES_MAX
+    client = world.client()
+    client.ask("KV_PUT", "", b"large", bytes(3 * MIB), True)
+    longest = 0
+    post = world.post
+
+    def measured(peer, frame):
+        nonlocal longest
+        longest = max(longest, len(frame))
+        return post(peer, frame)
+
+    world.post = measured
+    asked = []
+    for number in range(10):
+        asked.append(client.start(*question))
+        asked.append(client.start("KV_PUT", "", b"%d" % number, b"1", True))
+    client.session.flush()
+    world.settle()
+    found = [got[0][0] for got in asked[::2]]
+    values = [each if type(each) is bytes else each[0] for each in found]
+    assert list(map(len, values)) == [3 * MIB] * 10
+    assert [got for got in asked[1::2]] == [[(True, None)]] * 10, "a write is done once"
+    assert longest < READ_BYTES_MAX + 4 * MIB
+
+
+def test_a_part_of_all_tables_has_one_large_value_at_the_most(world):
+    """A frame that is too long ends the connection, and with it the node that has asked."""
+    assert PAGE_BYTES + Entry.VALUE_BYTES_MAX + MIB < FRAME_BYTES_MAX
+    client = world.client()
+    for number in range(10):
+        client.ask("KV_PUT", "", b"%d" % number, bytes(MIB), True)
+    place, part = next_part(world.store, b"")
+    parts = [part]
+    while place:
+        place, part = next_part(world.store, place)
+        parts.append(part)
+    assert max(map(len, parts)) < MIB + 2 * PAGE_BYTES
+    assert len([row for row in rows_in(parts) if row.table == "kv"]) == 10
+
+
+def test_who_takes_no_answers_has_nothing_read_and_each_answer_once_there_is_room(
+    world, monkeypatch
+):
+    client, other = world.client(), world.client(b"other")
+    client.ask("KV_PUT", "", b"large", bytes(3 * MIB), True)
+    reads = []
+    get = type(world.store).get
+    monkeypatch.setattr(
+        type(world.store), "get", lambda *place: reads.append(place[1:]) or get(*place)
+    )
+    asked = [client.start("KV_GET", "", b"large") for _ in range(10)]
+    world.has_room = lambda peer: peer != b"one"
+    world.passes(5.0)
+    assert not [place for place in reads if place[1].endswith(b"large")]
+    assert asked == [[]] * 10
+    assert other.ask("KV_PUT", "", b"small", b"1", True), "somebody else waits"
+    assert not world.replica.has_requests, "it would be looked at again and again"
+
+    reads.clear()
+    world.has_room = lambda _peer: True
+    world.settle()
+    assert [len(got[0][0]) for got in asked] == [3 * MIB] * 10
+    assert len(reads) == 10, "a repetition is read too"
+
+
+def test_what_waits_for_a_peer_goes_with_it_and_is_bounded():
+    requests = Requests()
+    large = Request(b"one", b"s", 1, 1, [bytes(BATCH_BYTES_MAX)])
+    behind = Request(b"one", b"s", 1, 2, [b"more"])
+    requests.add(large)
+    assert requests.take(lambda _peer: False) == ([], 0)
+    requests.add(behind)
+    assert requests.take(lambda _peer: False) == ([], 1), "more than the bound waits"
+    assert requests.take(lambda _peer: True) == ([large], 0)
+    requests.add(behind)
+    requests.take(lambda _peer: False)
+    requests.forget(b"one")
+    assert requests.take(lambda _peer: True) == ([], 0)
+
+
+def test_a_beat_is_answered_during_a_commit_and_keeps_the_lease(world):
+    client = world.client()
+    client.join(NODE)
+    world.now += NODE_LEASE_S - 0.1
+    client.session.heard_at = world.now
+    client.session.tick(world.now)
+    (beat,) = client.sent
+    answer = world.replica.renewed_early(b"one", beat, world.now)
+    assert unpack(answer, to_gcs=False)[0] == RENEWED
+    assert world.replica.renewed_early(b"another", beat, world.now) is None, "not its session"
+    client.sent.clear()
+    world.now += NODE_LEASE_S - 0.1
+    world.run()
+    assert NODE in world.replica.machine.alive
+
+
+def test_relief_works_only_while_a_commit_lasts():
+    rounds = []
+    relieved = threading.Event()
+
+    def answer(now):
+        rounds.append(now)
+        relieved.set()
+
+    relief = Relief(answer)
+    try:
+        with relief:
+            pass
+        assert not rounds
+        with relief:
+            assert relieved.wait(10)
+        count = len(rounds)
+        relieved.clear()
+        assert not relieved.wait(0.5)
+        assert len(rounds) == count
+    finally:
+        relief.close()
+
+
+def test_what_may_go_first_overtakes_what_is_large(tmp_path):
+    endpoint = GcsEndpoint(f"ipc://{tmp_path}/gcs.sock", goes_first=lambda frame: frame == b"beat")
+    peer = GcsPeer(endpoint.endpoint, b"me")
+    deadline = time.monotonic() + 20
+    try:
+        while not endpoint.send(b"me", bytes(4 * MIB)):
+            endpoint.broken()
+            assert time.monotonic() < deadline
+        assert endpoint.send(b"me", bytes(4 * MIB))
+        assert endpoint.send(b"me", b"beat")
+        came = []
+        while len(came) < 3:
+            endpoint.broken()
+            came += [frames[0] for frames in iter(peer.receive, None)]
+            assert time.monotonic() < deadline
+        assert [len(frame) for frame in came] == [4 * MIB, 4, 4 * MIB]
+        assert peer.signs_of_life()[0]
+        assert not any(peer.signs_of_life())
+    finally:
+        peer.close()
+        endpoint.close()

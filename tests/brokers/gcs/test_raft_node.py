@@ -1,0 +1,386 @@
+"""Voters together: who is taken in, what a leader that was cut off may say, copies of tables."""
+
+from __future__ import annotations
+
+from itertools import count, pairwise
+
+import pytest
+
+from tests.brokers.gcs.voters_world import PEER, World
+from zray.brokers.gcs.apply import group_in, group_of
+from zray.brokers.gcs.raft_node import GONE_S
+from zray.brokers.gcs.snapshot import OutgoingTables
+from zray.brokers.gcs.wire import ANSWERS, RENEWED, UNAVAILABLE
+from zray.brokers.raft.configuration import Group, Member, next_group
+from zray.brokers.raft.log import VOTERS
+from zray.brokers.raft.messages import PAGE, PAGE_TAKEN, VoterMessage, pack_voter_message
+from zray.brokers.storage.store import Reader
+from zray.brokers.storage.wal_store import changes_of
+from zray.errors import GcsError, GcsUnavailableError
+
+LARGE = ("KV_PUT", ("n", b"large", bytes(30_000), False))
+"""The log needs another file for it."""
+
+JOIN = ("JOIN", (PEER, {}, {}, {}, "host", 1, "node"))
+
+
+def put(key: bytes) -> tuple[str, tuple[object, ...]]:
+    return "KV_PUT", ("n", key, b"v", False)
+
+
+def test_a_second_voter_waits_for_a_third() -> None:
+    world = World(3)
+    first, second, third = world.voters
+    world.add(second)
+    assert first.voter.consensus.group.voters == {first.voter_id}
+    assert second.store.scan("answers").entries == first.store.scan("answers").entries != ()
+    world.add(third)
+    assert len(first.voter.consensus.group.voters) == 3
+    # And one of two that are left gives its vote back.
+    world.leader.hear(("VOTER_REMOVE", (third.voter_id,)))
+    world.passes(1.0)
+    assert first.voter.consensus.group.voters == {first.voter_id}
+
+
+def test_a_voter_whose_connection_has_just_ended_counts_as_dead_for_a_removal() -> None:
+    world = World(3)
+    first, second, third = world.voters
+    world.add(second, third)
+    world.cut.add(third.address)
+    first.voter.lost(third.address, world.now)
+    first.hear(("VOTER_REMOVE", (second.voter_id,)))
+    world.settle()
+    is_done, (_code, text) = first.said(ANSWERS)[-1][-1][-1]  # type: ignore[index]
+    assert not is_done
+    assert "no answer from voter:2" in text
+    assert len(first.voter.consensus.group.voters) == 3
+
+
+def test_one_vote_is_given_or_taken_in_an_entry() -> None:
+    world = World(5)
+    first = world.voters[0]
+    world.add(*world.voters[1:])
+    assert len(first.voter.consensus.group.voters) == 5
+    removed = [("VOTER_REMOVE", (one.voter_id,)) for one in world.voters[1:3]]
+    first.hear(*removed)
+    world.passes(1.0)
+    entries = first.store.entries.since(first.store.entries.before)
+    groups = [group_in(changes_of(entry)) for entry in entries if entry.kind == VOTERS]
+    votes = [group.voters for group in groups if group is not None]
+    assert all(len(one ^ other) <= 1 for one, other in pairwise(votes))
+    assert len(votes[-1]) == 3
+
+
+def test_one_that_waits_gets_the_vote_of_one_that_is_gone() -> None:
+    world = World(4)
+    first, second, third, spare = world.voters
+    world.add(second, third, spare)
+    all_three = {first.voter_id, second.voter_id, third.voter_id}
+    assert first.voter.consensus.group.voters == all_three
+    world.cut.add(third.address)
+    world.passes(GONE_S - 1)
+    assert first.voter.consensus.group.voters == all_three, "it may be back at once"
+    world.passes(3.0)
+    assert first.voter.consensus.group.voters == {first.voter_id, second.voter_id, spare.voter_id}
+    world.cut = {second.address}
+    world.passes(GONE_S + 2)
+    assert first.voter.consensus.group.voters == {first.voter_id, third.voter_id, spare.voter_id}
+
+
+def test_two_go_on_voting_while_a_third_is_only_late() -> None:
+    """Else a spare that falls behind in the midst of the change would leave one vote alone."""
+    votes = {b"leader": True, b"second": True, b"lost": False, b"spare": False}
+    group = Group(tuple(Member(one, one.decode(), votes=votes[one]) for one in votes))
+    assert next_group(group, b"leader", {b"second"}, {b"lost"}) is None
+    alone = next_group(group, b"leader", {b"second"}, {b"lost", b"spare"})
+    assert alone is not None
+    assert alone.voters == {b"leader"}
+
+
+def test_a_leader_that_was_cut_off_renews_no_lease() -> None:
+    world = World(3)
+    old = world.voters[0]
+    world.add(*world.voters[1:])
+    old.hear(JOIN)
+    world.settle()
+    beat = ("RENEW", (world.now, 0.0, None))
+    old.hear(beat, soft=True)
+    world.settle()
+    assert len(old.said(RENEWED)) == 1
+    world.cut.add(old.address)
+    old.hear(beat, soft=True)
+    world.passes(0.2)
+    old.hear(put(b"late"))
+    world.passes(0.1)
+    assert old.voter.replica is not None, "it does not know yet"
+    assert len(old.said(RENEWED)) == 1
+    world.passes(3.0)
+    assert world.leader is not old
+    assert old.voter.replica is None
+    # The node is dead for the others by now, and what nobody has acknowledged is gone.
+    assert world.leader.voter.replica.machine.alive == {}  # type: ignore[union-attr]
+    world.cut.clear()
+    world.passes(1.0)
+    assert old.store.scan("kv").entries == ()
+    assert [one.store.revision for one in world.voters] == [old.store.revision] * 3
+
+
+def test_a_leader_that_can_not_read_its_disk_renews_no_lease_by_itself(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = World(3)
+    old = world.voters[0]
+    world.add(*world.voters[1:])
+    old.hear(JOIN)
+    world.settle()
+
+    def fails() -> Reader:
+        raise GcsUnavailableError("the disk does not answer")
+
+    world.cut.add(old.address)
+    with monkeypatch.context() as broken:
+        broken.setattr(old.store, "reader", fails)
+        old.hear(("RENEW", (world.now, 0.0, None)), soft=True)
+        old.hear(put(b"late"))
+        world.settle()
+    assert len(old.said(UNAVAILABLE)) == 1
+    assert old.said(RENEWED) == []
+    world.cut.clear()
+    world.passes(0.2)
+    assert len(old.said(RENEWED)) == 1
+
+
+def test_a_voter_alone_answers_beats_while_its_disk_is_full() -> None:
+    """Also where another one follows it: that one could not lead."""
+    world = World(2)
+    one, other = world.voters
+    world.add(other)
+    one.hear(JOIN)
+    world.settle()
+    replica = one.voter.replica
+    one.folder.fuse.is_full = True
+    one.hear(LARGE)
+    one.hear(("RENEW", (world.now, 0.0, None)), soft=True)
+    world.settle()
+    assert len(one.said(UNAVAILABLE)) == len(one.said(RENEWED)) == 1
+    assert one.voter.replica is replica
+    one.folder.fuse.is_full = False
+    world.numbers = count(next(world.numbers) - 1)  # As a session does, it asks again.
+    one.hear(put(b"one"))
+    world.passes(0.5)
+    assert len(one.store.scan("kv").entries) == 1
+    assert other.store.scan("kv").entries == one.store.scan("kv").entries
+
+
+def test_a_term_that_began_on_a_full_disk_does_not_come_twice() -> None:
+    world = World(1)
+    (one,) = world.voters
+    one.folder.fuse.is_full = True
+    one.open()
+    term = one.voter.consensus.term
+    assert one.voter.replica is not None
+    one.folder.fuse.is_full = False
+    one.hear(put(b"one"))
+    world.settle()
+    one.open()
+    assert one.voter.consensus.term > term
+
+
+def test_a_term_that_is_not_on_disk_is_told_to_nobody() -> None:
+    """The next life of who leads alone begins it anew, with other entries."""
+    world = World(2)
+    one, other = world.voters
+    world.add(other)
+    one.folder.fuse.is_full = True
+    one.open()
+    world.passes(1.0)
+    assert one.voter.replica is not None
+    assert other.voter.consensus.term < one.voter.consensus.term
+    one.folder.fuse.is_full = False
+    world.passes(1.0)
+    assert other.voter.consensus.term == one.voter.consensus.term
+
+
+def test_who_leads_alone_leads_on_where_it_has_no_room_for_another_vote(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = World(3)
+    one, *others = world.voters
+    world.cut |= {other.address for other in others}
+    world.add(*others)
+    replica = one.voter.replica
+
+    def is_full(*_what: object) -> None:
+        raise GcsUnavailableError("the disk is full")
+
+    with monkeypatch.context() as full:
+        full.setattr(one.store, "append", is_full)
+        world.cut.clear()
+        world.passes(1.0)
+        assert one.voter.replica is replica
+        assert one.voter.consensus.is_alone
+    world.passes(1.0)
+    assert len(one.voter.consensus.group.voters) == 3
+
+
+def test_what_a_follower_had_no_room_for_is_kept_until_it_has(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    world = World(3)
+    first, second, _third = world.voters
+    world.add(*world.voters[1:])
+    entries = second.store.entries
+    forget = entries.forget
+    monkeypatch.setattr(entries, "forget", lambda index, _nbytes_max: forget(index, 0))
+    second.folder.fuse.is_full = True
+    for command in (LARGE, put(b"one")):
+        first.hear(command)
+        world.passes(0.5)
+    assert capsys.readouterr().out.count("nothing can be written now") == 1
+    assert not second.voter.consensus.take_answers(), "they gather for as long as the disk is full"
+    second.folder.fuse.is_full = False
+    world.passes(0.5)
+    second.open()
+    world.passes(0.5)
+    assert len(second.store.scan("kv").entries) == 2
+
+
+def test_each_term_has_a_replica_of_its_own() -> None:
+    """One that votes alone leads again at once, before anything has seen that it did not."""
+    world = World(1)
+    voter = world.voters[0].voter
+    before, term = voter.replica, voter.consensus.term
+    voter.consensus.resign(world.now)
+    world.now += 5.0
+    world.settle()
+    assert voter.consensus.term == term + 1
+    assert voter.replica is not None
+    assert voter.replica is not before
+    assert voter.replica.boot == (term + 1).to_bytes(8, "big")
+
+
+def test_a_copy_that_comes_late_takes_nothing_back() -> None:
+    world = World(3)
+    first, second, _third = world.voters
+    world.add(*world.voters[1:])
+    first.hear(put(b"one"))
+    world.passes(0.5)
+    rows = second.store.scan("kv").entries
+    assert len(rows) == 1
+    for number, changes in ((0, None), (1, [])):
+        fields = [number, 1, 1, 1, [], changes]
+        head = (first.voter_id, first.address, second.voter_id, first.voter.consensus.term)
+        frame = pack_voter_message(VoterMessage(*head, PAGE, fields))
+        second.voter.received(frame, world.now)
+    assert second.store.scan("kv").entries == rows
+
+
+def test_who_is_removed_while_it_gets_a_copy_may_still_thank_for_it() -> None:
+    world = World(2)
+    first, second = world.voters
+    world.add(second)
+    copy = OutgoingTables(first.store, world.now)
+    copy.turn()
+    first.voter._copies[second.voter_id] = copy
+    first.hear(("VOTER_REMOVE", (second.voter_id,)))
+    first.run()
+    head = (second.voter_id, second.address, first.voter_id, first.voter.consensus.term)
+    frame = pack_voter_message(VoterMessage(*head, PAGE_TAKEN, [copy.number]))
+    first.voter.received(frame, world.now)
+    world.settle()
+    assert first.voter.consensus.group.voters == {first.voter_id}
+
+
+def test_a_copy_takes_nothing_from_a_voter_that_has_just_come_back() -> None:
+    """It does not know yet what is committed of what it has acknowledged."""
+    world = World(3)
+    first, second, _third = world.voters
+    world.add(*world.voters[1:])
+    first.hear(put(b"one"))
+    world.settle()
+    first.hear(put(b"two"))
+    world.settle()
+    second.open()
+    entries = second.store.entries
+    last = entries.last
+    assert second.voter.consensus.committed < last - 1
+    fields = [0, last - 1, entries.term_at(last - 1), 1, [], []]
+    head = (first.voter_id, first.address, second.voter_id, first.voter.consensus.term)
+    frame = pack_voter_message(VoterMessage(*head, PAGE, fields))
+    second.voter.received(frame, world.now)
+    assert second.store.entries.last == last
+    world.passes(0.5)
+    assert second.store.scan("kv").entries == first.store.scan("kv").entries != ()
+
+
+def test_a_voter_comes_back_with_its_disk_and_leads_again() -> None:
+    world = World(3)
+    world.add(*world.voters[1:])
+    world.voters[0].hear(put(b"one"))
+    world.passes(0.3)
+    for one in world.voters:
+        one.store.close()
+        one.open()
+    world.passes(2.0)
+    assert len(world.leader.store.scan("kv").entries) == 1
+    assert [one.voter.consensus.group for one in world.voters] == [group_of(one.store)] * 3
+
+
+def test_a_voter_that_has_moved_is_heard_and_answered_though_nobody_leads() -> None:
+    world = World(3)
+    first, second, third = world.voters
+    world.add(second, third)
+    world.cut.add(first.address)
+    second.address = "tcp://moved:1"
+    second.open()
+    world.passes(5.0)
+    assert world.leader in (second, third)
+
+
+def test_who_has_lost_its_disk_is_another_voter_and_gets_all_again() -> None:
+    """What was read of a damaged directory has holes: it is not taken for a log that matches."""
+    world = World(3)
+    first, second, _third = world.voters
+    world.add(*world.voters[1:])
+    first.hear(put(b"one"), put(b"two"))
+    world.passes(0.5)
+    rows = first.store.scan("kv").entries
+    second.store.close()
+    second.tables.lose("kv", rows[0][0])
+    second.voter_id = b"anothers"
+    second.open()
+    world.passes(0.5)
+    assert len(second.store.scan("kv").entries) == 1
+    assert first.voter.replica is not None, "it began a cluster of its own"
+    world.add(second)
+    assert second.store.scan("kv").entries == rows
+    votes = first.voter.consensus.group.voters
+    assert len(votes) == 3
+    assert second.voter_id in votes
+
+
+def test_the_only_vote_is_not_given_to_damaged_tables_beside_whole_ones() -> None:
+    world = World(2)
+    first, second = world.voters
+    world.add(second)
+    first.hear(put(b"one"))
+    world.passes(0.5)
+    assert first.voter.consensus.group.voters == {first.voter_id}
+    first.store.close()
+    first.voter_id = b"anothers"
+    with pytest.raises(GcsError, match=r"voter:1 has a whole copy without one.*gcs recover"):
+        first.open()
+
+
+def test_what_was_read_of_the_only_voter_goes_on_alone() -> None:
+    world = World(1)
+    (one,) = world.voters
+    one.hear(put(b"one"))
+    world.settle()
+    assert len(one.said(ANSWERS)) == 2
+    one.store.close()
+    one.voter_id = b"anothers"
+    one.open()
+    world.settle()
+    assert one.voter.replica is not None
+    assert len(one.store.scan("kv").entries) == 1

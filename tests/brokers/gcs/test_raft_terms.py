@@ -1,0 +1,121 @@
+"""Between two terms of voters, what chance seldom finds: leases, elections, half an entry."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.brokers.gcs.test_raft_node import JOIN, put
+from tests.brokers.gcs.voters_world import PEER, World
+from tests.brokers.raft.test_raft import ONE, leading, saved
+from zray.brokers.gcs.wire import ANSWERS
+from zray.brokers.raft.log import ENTRY
+from zray.brokers.raft.messages import APPENDED
+from zray.brokers.raft.raft import SILENT_S
+from zray.protocol.limits import NODE_LEASE_S
+
+
+@pytest.fixture
+def world() -> World:
+    """Three voters."""
+    made = World(3)
+    made.add(*made.voters[1:])
+    return made
+
+
+def test_who_was_cut_off_for_long_topples_nobody(world: World) -> None:
+    first, second, _third = world.voters
+    term = first.voter.consensus.term
+    world.cut.add(second.address)
+    world.passes(5.0)
+    assert second.voter.consensus.term == term, "it has asked for votes, and not on trial"
+    world.cut.clear()
+    world.passes(1.0)
+    assert world.leader is first
+    assert first.voter.consensus.term == term
+
+
+def test_a_new_leader_gives_every_node_its_whole_lease(world: World) -> None:
+    """It does not know when the node has renewed it last."""
+    first = world.voters[0]
+    first.hear(JOIN)
+    world.settle()
+    world.passes(NODE_LEASE_S - 0.3)
+    world.cut.add(first.address)
+    while world.leader is first:
+        world.passes(0.05)
+    replica = world.leader.voter.replica
+    assert replica is not None
+    world.passes(NODE_LEASE_S - 0.2)
+    assert PEER in replica.machine.alive
+    world.passes(0.5)
+    assert PEER not in replica.machine.alive
+
+
+def test_nothing_is_worked_out_on_what_is_not_committed(world: World) -> None:
+    first = world.voters[0]
+    last = first.store.entries.last
+    world.cut.add(first.address)
+    first.hear(put(b"key"))
+    world.settle()
+    assert first.store.entries.last == last + 1
+    first.hear(put(b"key"))
+    world.settle()
+    assert first.store.entries.last == last + 1
+    told = len(first.said(ANSWERS))
+    world.cut.clear()
+    world.passes(0.5)
+    said: list[Any] = first.said(ANSWERS)[told:]
+    answers = [answer for fields in said for answer in fields[-1]]
+    assert answers == [[True, True], [True, False]]
+
+
+def test_a_leader_that_was_cut_off_answers_no_read(world: World) -> None:
+    """Another one may lead by then, and have taken a write."""
+    first = world.voters[0]
+    first.hear(put(b"key"))
+    world.passes(0.3)
+    told = len(first.said(ANSWERS))
+    world.cut.add(first.address)
+    while world.leader is first:
+        first.hear(("KV_GET", ("n", b"key")))
+        world.passes(0.05)
+    assert first.said(ANSWERS)[told:] == []
+
+
+def test_who_gives_its_own_vote_back_leads_until_that_is_committed(world: World) -> None:
+    first, second, third = world.voters
+    world.cut.update((second.address, third.address))
+    first.hear(("VOTER_REMOVE", (first.voter_id,)))
+    world.passes(SILENT_S)
+    assert first.voter.consensus.role == "leader"
+    world.cut.clear()
+    world.passes(3.0)
+    assert world.leader in (second, third)
+    assert first.voter_id not in world.leader.voter.consensus.group.voters
+
+
+def test_who_hands_over_sleeps_until_its_heir_has_all(world: World) -> None:
+    first, second, _third = world.voters
+    world.cut.add(second.address)
+    first.hear(put(b"key"))
+    world.settle()
+    first.hear(("VOTER_LEAD", (second.voter_id,)))
+    world.settle()
+    assert first.voter.consensus.is_handing_over
+    for _ in range(6):
+        world.now += 0.05
+        world.settle()
+        assert first.voter.next_deadline() > world.now, "it would run without a pause"
+
+
+def test_a_leader_counts_itself_when_its_own_disk_has_the_entry() -> None:
+    one = leading(1, term=1)
+    one.received(ONE, 2, APPENDED, [True, 2, 0], 1.0)
+    assert one.committed == 2
+    one.propose(b"new", ENTRY, 1.0)
+    one.received(ONE, 2, APPENDED, [True, 3, 0], 1.0)
+    assert one.committed == 2, "one of three has it on disk"
+    saved(one)
+    assert one.committed == 3

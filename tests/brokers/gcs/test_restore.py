@@ -1,0 +1,237 @@
+"""Backups of the tables, and clusters that begin with the tables of another one."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from tests.brokers.gcs.voters_world import World as Voters
+from zray.brokers.gcs import backup, restore, snapshot
+from zray.brokers.gcs.apply import group_of
+from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
+from zray.brokers.raft.log import LogEntry
+from zray.brokers.storage.store import Row
+from zray.brokers.storage.voter_id import voter_of
+from zray.brokers.storage.wal_store import open_logged
+from zray.errors import GcsCompactedError, GcsError, GcsUnavailableError
+from zray.host.backup_file import BackupFile, read_parts
+from zray.protocol.limits import NODE_LEASE_S
+from zray.protocol.packing import packb, unpackb
+
+NODE = b"node" + bytes(4)
+ACTOR = b"nodedriv" + bytes(8)
+
+
+def put(client, key, value):
+    client.ask("KV_PUT", "n", key, value, True)
+
+
+def table(rows, name="kv"):
+    return {row.key: row.entry for row in rows if row.table == name}
+
+
+def kept(path, parts):
+    with BackupFile(str(path)) as file:
+        for part in parts:
+            file.add(part)
+        file.finish()
+    return str(path)
+
+
+@pytest.fixture
+def populated(world):
+    """A cluster with a node, an actor, a job and some values."""
+    client = world.client(b"node")
+    client.join(NODE)
+    client.ask("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a"})
+    client.ask("JOB_START", {"job_id": b"nodedriv"})
+    for number in range(40):
+        put(client, b"%02d" % number, bytes(20))
+    return client
+
+
+def parts_of(store, between=lambda number: None):
+    parts = []
+    place = b""
+    while place or not parts:
+        place, part = backup.next_part(store, place)
+        parts.append(part)
+        between(len(parts))
+    return parts
+
+
+def test_a_backup_is_as_the_tables_were_at_one_moment_though_others_write(
+    world, populated, monkeypatch
+):
+    monkeypatch.setattr(snapshot, "PAGE_BYTES", 100)
+    monkeypatch.setattr(backup, "_PART_BYTES", 50)
+
+    def between(number):
+        if number < 30:  # Behind the page that is read, and before it.
+            put(populated, b"00", b"%d" % number)
+            put(populated, b"zz%d" % number, b"new")
+            populated.ask("KV_DELETE", "n", b"%02d" % (number + 5))
+
+    parts = parts_of(world.store, between)
+    assert len(parts) > 30
+    rows = table(backup.rows_in(parts))
+    assert rows == dict(world.store.scan("kv").entries)
+
+
+def test_a_backup_that_is_overtaken_by_too_many_changes_says_so(world, populated, monkeypatch):
+    monkeypatch.setattr(snapshot, "PAGE_BYTES", 100)
+    place, _part = backup.next_part(world.store, b"")
+    put(populated, b"k", b"v")
+    world.store.compact(world.store.revision)
+    while unpackb(place)[1] is not None:
+        place, _part = backup.next_part(world.store, place)
+    with pytest.raises(GcsCompactedError):
+        backup.next_part(world.store, place)
+
+
+def test_a_cluster_from_a_backup_has_its_values_and_nothing_that_runs(
+    world, populated, tmp_path, monkeypatch
+):
+    file = kept(tmp_path / "b", parts_of(world.store))
+    before = dict(world.store.scan("kv").entries)
+    restore.restore(tmp_path / "new" / "tables", file)
+    world.store.close()
+    world.store, world.folder = None, tmp_path / "new" / "tables"
+    world.open()
+    store = world.store
+    assert dict(store.scan("kv").entries) == before
+    assert NodeRecord.unpack(store.get("nodes", NODE).value).state == "dead"
+    assert ActorRecord.unpack(store.get("actors", ACTOR).value).state == "dead"
+    assert JobRecord.unpack(store.get("jobs", b"nodedriv").value).state == "failed"
+    world.passes(0.5)
+    assert "declared dead" in str(populated.lost[0]), "a node that still runs hears of its end"
+    other = world.client(b"other")
+    rival = {"actor_id": b"elseelse" + bytes(8), "class_id": b"c", "name": "a"}
+    world.passes(NODE_LEASE_S + 0.5)
+    assert other.ask("ACTOR_REGISTER", rival) is None
+    with pytest.raises(GcsError, match="has the tables of a cluster already"):
+        restore.restore(tmp_path / "new" / "tables", file)
+
+
+@pytest.mark.parametrize(
+    ("spoil", "why"),
+    [
+        (lambda data: data[:-30], "damaged"),
+        (lambda data: data[:100] + b"?" + data[101:], "damaged"),
+        (lambda data: data[:10] + b"\2" + data[11:], "format 2"),
+        (lambda data: b"something else", "no backup"),
+        (lambda data: b"", "no backup"),
+    ],
+)
+def test_a_file_that_is_not_whole_or_newer_is_refused(tmp_path, spoil, why):
+    path = tmp_path / "b"
+    kept(path, [b"x" * 200, b"y"])
+    assert read_parts(str(path)) == [b"x" * 200, b"y"]
+    path.write_bytes(spoil(path.read_bytes()))
+    with pytest.raises(GcsError, match=why):
+        restore.restore(tmp_path / "new", str(path))
+    assert not (tmp_path / "new").exists()
+
+
+def test_a_backup_that_fails_leaves_the_one_before_it(tmp_path):
+    path = tmp_path / "b"
+    kept(path, [b"x"])
+    with pytest.raises(TypeError), BackupFile(str(path)) as file:
+        file.add(None)
+    assert read_parts(str(path)) == [b"x"]
+    assert [each.name for each in tmp_path.iterdir()] == ["b"]
+
+
+def write_to_a_full_disk(path):
+    with BackupFile(str(path)) as file:
+        full = os.open("/dev/full", os.O_WRONLY)
+        os.dup2(full, file._file.fileno())
+        os.close(full)
+        file.add(bytes(1 << 20))
+
+
+def test_a_disk_that_is_full_keeps_no_part_of_a_backup(tmp_path):
+    with pytest.raises(OSError, match="No space left"):
+        write_to_a_full_disk(tmp_path / "b")
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_backup_is_written_into_no_file_that_somebody_else_has_put_there(tmp_path):
+    (tmp_path / "theirs").touch()
+    (tmp_path / f"b.{os.getpid()}.part").symlink_to("theirs")
+    kept(tmp_path / "b", [b"secret"])
+    assert (tmp_path / "theirs").read_bytes() == b""
+    assert read_parts(str(tmp_path / "b")) == [b"secret"]
+
+
+def test_one_voter_s_directory_becomes_a_cluster_with_all_that_it_has(tmp_path):
+    """Also with what it could not see committed: that may have been answered."""
+    source = Voters(3)
+    source.add(*source.voters[1:])
+    source.leader.hear(("KV_PUT", ("n", b"seen", b"1", True)))
+    source.passes(0.5)
+    follower = next(one for one in source.voters if one is not source.leader)
+    known = group_of(follower.store)
+    assert len(known.voters) == 3
+    folder = tmp_path / "tables"
+    store = open_logged(folder, has_voters=True)
+    rows = [
+        Row(name, key, entry)
+        for name in store_names(follower.store)
+        for key, entry in follower.store.scan(name).entries
+    ]
+    last, revision = follower.store.applied, follower.store.revision
+    store.replace(rows, revision, index=last, term=1)
+    late = packb([[revision + 1, "kv", b"n\0late", b"2", revision + 1]])
+    store.append([LogEntry(last + 1, late, 1)])
+    store.keeps_log = True
+    with pytest.raises(GcsUnavailableError, match="in use"):
+        restore.look(folder)
+    store.close()
+    voter = voter_of(folder)
+    found = restore.recover(folder)
+    assert found == {
+        "last": last + 1,
+        "committed": last,
+        "voters": [one.address for one in known.members],
+    }
+    store = open_logged(folder, has_voters=True)
+    assert store.get("kv", b"n\0seen").value == b"1"
+    assert store.get("kv", b"n\0late").value == b"2"
+    assert not group_of(store).members
+    assert store.entries.last > last + 1_000_000, "whoever has the old log is behind"
+    store.close()
+    assert voter_of(folder) != voter
+
+
+def store_names(store):
+    return sorted(store.names())
+
+
+def test_a_voter_of_the_old_cluster_that_comes_back_gets_the_new_tables(tmp_path):
+    """Its log is longer than what was recovered, and nothing of it may be taken for the new one."""
+    world = Voters(2)
+    first, second = world.voters
+    world.add(second)
+    for number in range(5):
+        first.hear(("KV_PUT", ("n", b"%d" % number, b"old", True)))
+        world.settle()
+    world.passes(1.0)
+    # The first one begins anew with a part of what it had.
+    rows = [
+        Row(name, key, entry)
+        for name in store_names(first.store)
+        for key, entry in first.store.scan(name).entries
+        if key != b"n\x004"
+    ]
+    restore.begin(first.store, rows, "anew")
+    first.voter_id = b"voter-ii"
+    first.open()
+    world.passes(2.0)
+    first.hear(("SESSION_OPEN", ("test",)), ("KV_PUT", ("n", b"new", b"1", True)))
+    world.settle()
+    world.add(second)
+    world.passes(2.0)
+    assert second.store.get("kv", b"n\x004") is None
+    assert second.store.get("kv", b"n\0new").value == b"1"

@@ -1,0 +1,117 @@
+"""Commands that a node does in its own process: in order, in one commit, whole or not at all."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from zray.brokers.gcs import apply
+from zray.brokers.gcs.apply import function_commands
+from zray.brokers.gcs.records import ActorRecord, NodeRecord, code_hash
+from zray.brokers.gcs.standalone import function_of, read, read_all, run
+from zray.brokers.storage.lmdb_store import LmdbStore
+from zray.brokers.storage.store import Delete
+from zray.brokers.storage.write_batch import write
+from zray.errors import GcsError
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[LmdbStore]:
+    with LmdbStore(tmp_path / "gcs") as opened:
+        yield opened
+
+
+def registration(number: int, name: str = "", **fields: Any) -> tuple[str, tuple[Any, ...]]:
+    record = {"actor_id": number.to_bytes(16, "big"), "class_id": b"c" * 16, "name": name}
+    return "ACTOR_REGISTER", (record | fields,)
+
+
+def test_each_command_sees_what_those_before_it_did(store: LmdbStore) -> None:
+    holder = (1).to_bytes(16, "big")
+    asked = [registration(1, "a"), registration(2, "a"), registration(3), registration(4, "b")]
+    assert run(store, asked) == [None, holder, None, None]
+    assert [actor[-1] for actor, _entry in store.scan("actors").entries] == [1, 3, 4]
+    assert read(store, "NAME_LOOKUP", "", "a") == holder
+
+
+def test_many_commands_are_one_commit(store: LmdbStore) -> None:
+    before = store.statistics().commits
+    run(store, [registration(number) for number in range(100)])
+    assert store.statistics().commits == before + 1
+    assert store.revision == 100
+
+
+def test_of_commands_of_which_one_is_refused_none_happens(store: LmdbStore) -> None:
+    with pytest.raises(GcsError, match="register it first"):
+        run(store, [registration(1, "a"), ("ACTOR_UPDATE", (bytes(16), {"state": "alive"}))])
+    assert store.revision == 0
+    assert run(store, [registration(2, "a")]) == [None]
+
+
+def test_the_time_of_a_command_is_given(store: LmdbStore) -> None:
+    run(store, [("JOIN", (b"node----", {}, {}, {}, "here", 7, "node"))], now=5.0)
+    ((packed,), _after) = read(store, "NODE_LIST", 10, b"")
+    assert NodeRecord.unpack(packed).started_at == 5.0
+
+
+def test_a_list_is_read_to_its_end(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zray.brokers.gcs.standalone._PAGE_LEN", 2)
+    run(store, [registration(number, state="alive") for number in range(1, 6)])
+    found = read_all(store, "ACTOR_LIST", "alive", None)
+    assert [ActorRecord.unpack(packed).actor_id[-1] for packed in found] == [1, 2, 3, 4, 5]
+    assert read_all(store, "NAME_LIST", None) == []
+
+
+# ------------------------------------------------------------------------------------- functions
+
+
+@pytest.mark.parametrize("size", [0, 1, 1023, 1024, 1025, 5000])
+def test_code_of_any_length_comes_back_as_it_was(
+    store: LmdbStore, size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(apply, "CHUNK_BYTES_MAX", 1024)
+    code = bytes(index % 251 for index in range(size))
+    name = code_hash(code)
+    assert function_of(store, name) is None
+    assert run(store, function_commands(name, code))[-1] is True
+    assert function_of(store, name) == code
+    assert read(store, "FUNCTION_EXISTS", name)
+
+
+def test_code_is_stored_in_chunks_of_one_mebibyte(store: LmdbStore) -> None:
+    code = bytes(2_500_000)
+    run(store, function_commands(code_hash(code), code))
+    sizes = [len(entry.value) for _, entry in store.scan("functions").entries]
+    assert len(sizes) == 3
+    assert max(sizes) <= (1 << 20) + 32
+    assert store.scan("unfinished").entries == ()
+
+
+def test_code_that_is_there_is_not_written_again(store: LmdbStore) -> None:
+    commands = function_commands(code_hash(b"code"), b"code")
+    assert run(store, commands) == [True]
+    revision = store.revision
+    assert run(store, commands) == [False]
+    assert store.revision == revision
+
+
+def test_code_under_a_wrong_hash_is_refused(store: LmdbStore) -> None:
+    with pytest.raises(GcsError, match="do not have the hash"):
+        run(store, function_commands(code_hash(b"other"), b"code"))
+    assert store.revision == 0
+
+
+def test_a_missing_chunk_is_noticed(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(apply, "CHUNK_BYTES_MAX", 10)
+    code = bytes(range(50))
+    name = code_hash(code)
+    run(store, function_commands(name, code))
+    write(store, [Delete("functions", name + b"\0\2")])
+    with pytest.raises(GcsError, match="has no chunk 2"):
+        function_of(store, name)
+    write(store, [Delete("functions", key) for key, _ in store.scan("functions", name).entries])
+    run(store, function_commands(name, code))
+    assert function_of(store, name) == code

@@ -1,0 +1,165 @@
+"""How the GCS process beside a node comes to be one of several; what people want of them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from tests.brokers.gcs.gcs_world import World
+from zray.brokers.gcs.commands import Command
+from zray.brokers.gcs_client.add_member import Enrolment
+from zray.brokers.gcs_client.admin import VoterQuestions
+from zray.brokers.gcs_service import ClusterGcs
+from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
+from zray.launch import admin_client
+
+OWN, OTHER = b"ownvoter", b"theother"
+HERE, THERE = "tcp://10.0.0.1:1", "tcp://10.0.0.2:1"
+NODE = b"node" + bytes(4)
+
+
+class Leader:
+    """It knows voters by id, and refuses while the test says so."""
+
+    def __init__(self, voters: dict[bytes, str]) -> None:
+        self.voters = voters
+        self.said: list[str] = []
+        self.refusal = ""
+        self.learners: set[bytes] = set()
+
+    def ask(self, command: Command, done: Any) -> None:
+        self.said.append(command.name)
+        if command.name == "VOTERS":
+            rows = [
+                [each, at, "learner" if each in self.learners else "voter", 7, each == OTHER, 0.0]
+                for each, at in self.voters.items()
+            ]
+            done(rows, None)
+        elif self.refusal:
+            done(None, GcsError(self.refusal))
+        else:
+            if command.name == "VOTER_ADD":
+                self.voters[command.fields[0]] = command.fields[1]
+            elif command.name == "VOTER_REMOVE":
+                del self.voters[command.fields[0]]
+            done(None, None)
+
+
+def enrolment(leader: Leader, *, is_wanted: bool, voter: list[bytes] | None = None) -> Enrolment:
+    named = voter or [OWN]
+    return Enrolment(leader.ask, voter=lambda: named[0], address=HERE, is_wanted=is_wanted)
+
+
+def test_a_voter_is_taken_in_and_asks_no_more() -> None:
+    leader = Leader({OTHER: THERE})
+    wanted = enrolment(leader, is_wanted=True)
+    leader.refusal = "another change is under way"
+    for now in (1.0, 1.1, 2.5):
+        wanted.look(now)
+    assert leader.said == ["VOTERS", "VOTER_ADD"] * 2
+    assert wanted.refusal == leader.refusal
+    leader.refusal = ""
+    for now in (4.0, 6.0, 8.0):
+        wanted.look(now)
+    assert leader.voters == {OTHER: THERE, OWN: HERE}
+    assert len(leader.said) == 6
+    assert wanted.refusal == ""
+
+
+@pytest.mark.parametrize("is_third", [False, True])
+def test_a_new_voter_is_pending_until_the_votes_are_given_out(is_third: bool) -> None:
+    leader = Leader({OTHER: THERE, **({b"a second": "tcp://b:1"} if is_third else {})})
+    leader.learners = {OWN, b"a second"}
+    wanted = enrolment(leader, is_wanted=True)
+    wanted.confirm()
+    assert wanted.is_pending
+    wanted.look(1.0)
+    wanted.confirm()
+    assert wanted.is_pending == is_third, "a second member gets no vote, so it waits for none"
+    leader.learners.clear()
+    wanted.confirm()
+    assert not wanted.is_pending
+
+
+def test_a_head_that_is_started_again_is_only_told_of_where_it_has_moved() -> None:
+    leader = Leader({OTHER: THERE})
+    enrolment(leader, is_wanted=False).look(1.0)
+    assert OWN not in leader.voters, "somebody has taken it out"
+    leader.voters[OWN] = "tcp://10.0.0.9:1"
+    enrolment(leader, is_wanted=False).look(1.0)
+    assert leader.voters[OWN] == HERE
+
+
+def test_a_voter_whose_disk_was_emptied_comes_back_as_another_one() -> None:
+    leader, named = Leader({OWN: HERE}), [OWN]
+    known = enrolment(leader, is_wanted=False, voter=named)
+    known.look(1.0)
+    named[0] = b"newvoter"
+    known.look(3.0)
+    assert leader.voters == {OWN: HERE, b"newvoter": HERE}
+
+
+def test_a_head_whose_disk_was_found_damaged_at_its_start_comes_back_too() -> None:
+    leader = Leader({OTHER: THERE, b"formerly": HERE})
+    enrolment(leader, is_wanted=False).look(1.0)
+    assert leader.voters[OWN] == HERE
+
+
+def test_people_name_nodes_and_the_leader_hears_of_voters() -> None:
+    leader = Leader({OTHER: THERE, OWN: HERE})
+    told: list[tuple[bytes, bool]] = []
+    questions = VoterQuestions(
+        leader.ask, lambda node: HERE if node == NODE else "", lambda *said: told.append(said)
+    )
+    said: list[tuple[Any, Any]] = []
+    questions.ask("remove", NODE, lambda *answer: said.append(answer))
+    rows, error = said.pop()
+    assert error is None
+    assert [(row["address"], row["role"]) for row in rows] == [("10.0.0.2:1", "leader")]
+    questions.ask("lead", NODE, lambda *answer: said.append(answer))
+    assert "no GCS process beside node" in str(said.pop()[1])
+    questions.ask("add", NODE, lambda *answer: said.append(answer))
+    assert said.pop()[1] is None
+    assert told == [(NODE, False), (NODE, True)], "each is to remember it"
+    leader.voters[OWN] = "tcp://dead:1"
+    questions.ask("add", OWN, lambda *answer: said.append(answer))
+    assert "is not there" in str(said.pop()[1])
+    questions.ask("remove", OWN, lambda *answer: said.append(answer))
+    assert OWN not in leader.voters, "of a dead node people have the voter's own id"
+    assert len(told) == 2
+    for op, node in (("remove", None), ("praise", NODE)):
+        with pytest.raises(RemoteProtocolError):
+            questions.ask(op, node, lambda *_: None)
+
+
+def test_people_hear_that_nobody_leads_before_they_give_the_node_up(tmp_path: Path) -> None:
+    world: Any = World(str(tmp_path / "gcs"))
+    client = world.client(b"one")
+    client.is_connected = False
+    client.session.trouble = "10.0.0.2:1 is away"
+    own, gcs = SimpleNamespace(address=HERE), SimpleNamespace(session=client.session)
+    node = ClusterGcs(cast(Any, SimpleNamespace(inbox=own, gcs=gcs)))
+    said: list[tuple[Any, Any]] = []
+    node.voters.ask("list", None, lambda *answer: said.append(answer))
+    world.passes(admin_client._TIMEOUT_S - 1)
+    world.close()
+    ((rows, error),) = said
+    assert rows is None
+    assert isinstance(error, GcsUnavailableError)
+    assert "10.0.0.2:1 is away" in str(error)
+
+
+def test_who_was_taken_out_asks_again_only_when_people_want_it() -> None:
+    leader = Leader({OTHER: THERE})
+    known = enrolment(leader, is_wanted=True)
+    known.look(1.0)
+    del leader.voters[OWN]
+    known.want(is_wanted=False)
+    known.look(3.0)
+    assert OWN not in leader.voters
+    known.want(is_wanted=True)
+    known.look(5.0)
+    assert leader.voters[OWN] == HERE

@@ -1,0 +1,54 @@
+"""What a node says to the GCS by its link to the head: a beat waits for nothing large."""
+
+from __future__ import annotations
+
+from collections import deque
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from zray.brokers.gcs.wire import COMMANDS, SOFT, pack
+from zray.brokers.gcs_client.connection import GcsConnection
+from zray.brokers.peers.membership import Membership
+
+LINK = "tcp://head:1"
+BEAT, COMMAND = (pack(kind, b"session", 1, []) for kind in (SOFT, COMMANDS))
+
+
+@pytest.mark.parametrize(
+    ("waiting", "frame", "is_sent"),
+    [
+        ((), BEAT, False),  # The head may read nothing more: beats would pile up.
+        ((), COMMAND, False),
+        (((0, b"a piece"),), BEAT, True),
+        (((0, b"a piece"),), COMMAND, False),
+    ],
+)
+def test_a_beat_goes_between_the_pieces_that_fill_its_link(waiting, frame, is_sent):
+    sent = []
+    members = SimpleNamespace(
+        get={}.get,
+        joining={LINK.encode(): LINK},
+        is_clogged=lambda _link: True,
+        send_by=lambda _link, *_fields, payloads: sent.append(payloads) or True,
+    )
+    connection = SimpleNamespace(
+        _members=members,
+        head=b"head",
+        whereabouts=SimpleNamespace(leader=LINK, own="tcp://own:1"),
+        _send_beside=None,
+        _large=deque(waiting),
+    )
+    assert GcsConnection._call(connection, frame) is is_sent
+    assert sent == [(frame,)] * is_sent
+
+
+def test_the_lease_has_an_end_from_the_moment_of_joining():
+    """A node that stalled before its next tick would otherwise never pause its actors."""
+    membership = Membership(b"node" + bytes(4))
+    connection = mock.Mock(_membership=membership)
+    connection._loop.now, connection.session.lease_expires_at = 100.0, 102.0
+    connection._follow_lease = lambda: GcsConnection._follow_lease(connection)
+    GcsConnection._joined(connection, 1, None)
+    assert 100.0 < membership.lease_until < 102.0

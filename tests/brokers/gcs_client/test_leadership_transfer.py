@@ -1,0 +1,116 @@
+"""What a node does with the lead and its vote before it ends."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from zray.brokers.gcs.commands import Command
+from zray.brokers.gcs_client.leader_tracker import Whereabouts
+from zray.brokers.gcs_client.leadership_transfer import Departure
+from zray.errors import GcsError
+
+OWN, A, B, C = (bytes([each]) * 8 for each in range(4))
+
+
+class World:
+    """Voters by their ids: role and whether they are heard. This node's leads."""
+
+    def __init__(self, **others: tuple[str, float]) -> None:
+        self.rows: list[list[Any]] = [[OWN, "tcp://own:1", "voter", 9, True, 0.0]]
+        for number, (role, silent_s) in enumerate(others.values(), 1):
+            row = [bytes([number]) * 8, f"tcp://{number}:1", role, 9 - number, False, silent_s]
+            self.rows.append(row)
+        self.whereabouts = Whereabouts("tcp://own:1")
+        self.leads("tcp://own:1")
+        self.asked: list[tuple[str, Any, Callable[..., None]]] = []
+        self.departure = Departure(
+            self._ask,
+            voter=lambda: OWN,
+            whereabouts=self.whereabouts,
+            is_linked=lambda address: address != "tcp://own:1",
+        )
+
+    def leads(self, address: str) -> None:
+        voters = [row[1] for row in self.rows if row[2] == "voter"]
+        self.whereabouts.heard(self.whereabouts.term + 1, address, voters, of=address)
+
+    def _ask(self, command: Command, done: Callable[..., None]) -> None:
+        self.asked.append((command.name, command.fields, done))
+
+    def stays(self, now: float = 1.0, *, for_good: bool = False) -> bool:
+        return self.departure.goes_on(now, for_good=for_good)
+
+    def answer(self, result: Any = None, error: GcsError | None = None) -> tuple[str, Any]:
+        name, fields, done = self.asked.pop(0)
+        done(self.rows if name == "VOTERS" else result, error)
+        return name, fields
+
+
+def test_the_lead_goes_to_who_has_most_and_answers() -> None:
+    world = World(a=("voter", 5.0), b=("voter", 0.1), c=("voter", 0.1))
+    assert world.stays()
+    world.answer()
+    assert world.answer() == ("VOTER_LEAD", (B,))
+    assert world.stays(), "nobody leads instead yet"
+    world.leads("tcp://2:1")
+    assert not world.stays()
+    assert not world.asked, "it keeps its vote"
+
+
+def test_who_leaves_for_good_gives_its_vote_to_one_that_waits_for_it() -> None:
+    world = World(a=("voter", 0.1), b=("voter", 0.1), c=("learner", 0.1))
+    assert world.stays(for_good=True)
+    world.answer()
+    assert world.answer() == ("VOTER_LEAD", (A,))
+    world.leads("tcp://1:1")
+    assert world.stays(for_good=True)
+    assert world.answer(True) == ("VOTER_REMOVE", (OWN,))
+    assert not world.stays(for_good=True)
+
+
+def test_a_refused_removal_is_tried_again_until_the_time_is_up(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    world = World(a=("voter", 0.1), b=("voter", 0.1), c=("learner", 0.1))
+    world.leads("tcp://1:1")
+    assert world.stays(for_good=True)
+    world.answer()
+    world.answer(error=GcsError("no quorum"))
+    assert world.stays(1.2, for_good=True)
+    assert world.answer(error=GcsError("no quorum")) == ("VOTER_REMOVE", (OWN,))
+    assert not world.stays(2.0, for_good=True)
+    assert capsys.readouterr().out.count("no quorum") == 1
+
+
+def test_who_leaves_for_good_keeps_a_vote_that_nobody_can_have() -> None:
+    world = World(a=("voter", 0.1), b=("voter", 0.1), c=("learner", 9.0))
+    world.leads("tcp://1:1")
+    assert world.stays(for_good=True)
+    world.answer()
+    assert not world.stays(for_good=True)
+    assert not world.asked
+
+
+def test_who_does_not_lead_and_is_started_again_does_not_wait() -> None:
+    world = World(a=("voter", 0.1), b=("voter", 0.1))
+    world.leads("tcp://1:1")
+    assert not world.stays()
+    assert not world.asked
+
+
+def test_who_is_alone_does_not_wait() -> None:
+    assert not World().stays()
+    assert not World(a=("learner", 0.1)).stays()
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_a_node_does_not_wait_for_long(answers: bool) -> None:
+    world = World(a=("voter", 0.1), b=("voter", 0.1))
+    assert world.stays(1.0)
+    if answers:
+        world.answer(error=GcsError("no"))
+        assert not world.stays(1.1)
+    assert not world.stays(2.1)

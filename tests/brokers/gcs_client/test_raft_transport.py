@@ -1,0 +1,136 @@
+"""What one voter's GCS process says to another one: in pieces, with beats in between."""
+
+from __future__ import annotations
+
+from collections import deque
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from zray.brokers.gcs_client.frames import PIECE_BYTES
+from zray.brokers.gcs_client.proxy import GcsRelay
+from zray.brokers.gcs_client.raft_transport import VoterLinks, voter_name
+from zray.net.peer_dealers import LinkEvent, LinkState
+from zray.net.peer_router import Sender
+from zray.protocol import frames, peer_messages
+from zray.protocol.roles import Role
+
+HERE, THERE = "tcp://10.0.0.1:1", "tcp://10.0.0.2:1"
+NODE = b"abcd" + bytes(4)
+
+
+class Links:
+    """In the place of zray/net/peer_dealers.py; what is sent waits until the test takes it."""
+
+    descriptor = 0
+
+    def __init__(self) -> None:
+        self.up: dict[bytes, bool] = {}
+        self.sent: deque[tuple[int, int, int, bytes]] = deque()
+        self.told: list[LinkEvent] = []
+
+    def knows(self, link: bytes) -> bool:
+        return link in self.up
+
+    def is_connected(self, link: bytes) -> bool:
+        return self.up.get(link, False)
+
+    def connect(self, link: bytes, _address: str, _keys: Any) -> None:
+        self.up[link] = False
+
+    def drop(self, link: bytes) -> None:
+        del self.up[link]
+
+    def queued(self, _link: bytes) -> tuple[int, int]:
+        return len(self.sent), sum(len(each[-1]) for each in self.sent)
+
+    def send(self, _link: bytes, header: bytes, payloads: tuple[bytes, ...]) -> bool:
+        kind, _count, _address, offset, nbytes = frames.unpack(header)[1:]
+        self.sent.append((kind, offset, nbytes, payloads[0]))
+        return True
+
+    def events(self) -> list[LinkEvent]:
+        told, self.told = self.told, []
+        return told
+
+
+@pytest.fixture
+def world() -> SimpleNamespace:
+    links, brought = Links(), []
+    loop: Any = SimpleNamespace(now=1.0, watch=lambda *_: None)
+    ways: Any = links
+    voters = VoterLinks(
+        HERE, ways, loop, expected_at=lambda _address: (), bring=lambda *said: brought.append(said)
+    )
+    return SimpleNamespace(links=links, voters=voters, brought=brought, loop=loop)
+
+
+def test_beats_go_between_the_pieces_of_a_large_frame_and_both_arrive(
+    world: SimpleNamespace,
+) -> None:
+    links, voters = world.links, world.voters
+    links.up[THERE.encode()] = True
+    large = bytes(range(256)) * (3 * PIECE_BYTES // 256) + b"end"
+    voters.send(THERE, large)
+    voters.send(THERE, b"beat")
+    sender = Sender(voter_name(NODE), Role.NODE, b"", "10.0.0.2", b"stream")
+    while links.sent:
+        kind, offset, nbytes, piece = links.sent.popleft()
+        assert kind == peer_messages.GCS_VOTER
+        voters.take(sender, THERE, offset, nbytes, piece)
+        voters.serve()
+    assert world.brought == [(NODE, b"voter", b"beat"), (NODE, b"voter", large)]
+
+
+def test_what_goes_to_another_voter_needs_no_look_at_all_else_of_the_node() -> None:
+    links, said = Links(), deque[list[bytes]]()
+    links.up[THERE.encode()] = True
+    loop: Any = SimpleNamespace(now=1.0, watch=lambda *_, **_more: None, stirred=False)
+    peer = SimpleNamespace(
+        descriptor=0,
+        receive=lambda: said.popleft() if said else None,
+        has_message=lambda: bool(said),
+        signs_of_life=lambda: (False, False),
+    )
+    others: Any = dict.fromkeys(
+        ("members", "prober", "expected_at", "is_authority", "leads", "received", "hears")
+    )
+    process: Any = SimpleNamespace(starts=1)
+    whereabouts: Any = SimpleNamespace(own=HERE)
+    ways: dict[str, Any] = {"links": links, "peer": peer}
+    relay = GcsRelay(loop=loop, process=process, whereabouts=whereabouts, **ways, **others)
+    said.append([b"voter", THERE.encode(), b"an entry"])
+    relay._readable()
+    assert [each[-1] for each in links.sent] == [b"an entry"]
+    assert not loop.stirred
+    said.extend([[b"an answer to this node's own session"]] * 3000)
+    for _ in range(3):  # A turn of the loop may come to it so often before it hears any.
+        relay._readable()
+    assert loop.stirred
+    assert len(said) == 2000, "the rest of the node has its turn in between"
+
+
+def test_little_is_kept_for_a_voter_that_is_out_of_reach(world: SimpleNamespace) -> None:
+    for _ in range(100):
+        world.voters.send(THERE, b"beat")
+    world.voters.send(THERE, bytes(2 * PIECE_BYTES))
+    assert 0 < len(world.links.sent) < 20
+
+
+def test_a_voter_whose_link_ends_is_named_to_the_gcs_process(world: SimpleNamespace) -> None:
+    world.links.told = [LinkEvent(THERE.encode(), LinkState.DISCONNECTED)]
+    world.voters._readable()
+    world.voters.serve()
+    assert world.brought == [(THERE.encode(), b"voter", b"")]
+
+
+def test_who_is_heard_and_not_reached_is_dialled_anew(world: SimpleNamespace) -> None:
+    world.voters.send(THERE, b"beat")
+    dropped: list[bytes] = []
+    world.links.drop = lambda link: dropped.append(link)
+    sender = Sender(voter_name(NODE), Role.NODE, b"", "10.0.0.2", b"stream")
+    for now, expected in ((1.1, 0), (2.0, 1)):
+        world.loop.now = now
+        world.voters.take(sender, THERE, 0, 1, b"x")
+        assert len(dropped) == expected

@@ -1,0 +1,83 @@
+"""Which node the GCS names when this one is dead: asked again whenever the keeper changes.
+
+What    The commands that leave, and on whom the node may count meanwhile.
+Never   speaks to a GCS.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zray.brokers.gcs.commands import Command
+from zray.brokers.gcs_client.session import Done
+from zray.brokers.gcs_client.successor import Succession
+from zray.errors import GcsUnavailableError
+
+OWN, A, B = (bytes([each]) * 4 + bytes(4) for each in (1, 2, 3))
+
+
+class World:
+    """A GCS that answers when told to."""
+
+    def __init__(self) -> None:
+        self.asked: list[tuple[Any, Done]] = []
+        self.keeper = A
+        self.told: list[bytes] = []
+        self.succession = Succession(
+            OWN, self._ask, keeper=lambda: self.keeper, changed=self.told.append
+        )
+
+    def _ask(self, command: Command, done: Done) -> None:
+        assert command.name == "SUCCESSOR"
+        self.asked.append((command.fields, done))
+
+    def answer(self, *, error: GcsUnavailableError | None = None) -> Any:
+        fields, done = self.asked.pop(0)
+        done(None if error else True, error)
+        return fields
+
+
+def test_the_keeper_is_named_once_the_node_has_joined() -> None:
+    world = World()
+    world.succession.look()
+    assert not world.asked
+    world.succession.joined(1)
+    assert world.succession.successor == b""
+    assert world.answer() == (OWN, 1, A)
+    assert world.succession.successor == A
+    world.succession.look()
+    assert not world.asked
+
+
+def test_nobody_is_counted_on_while_another_one_is_being_named() -> None:
+    world = World()
+    world.succession.joined(1)
+    world.answer()
+    world.keeper = B
+    world.succession.look()
+    assert world.succession.successor == b""
+    world.keeper = b""
+    assert world.answer() == (OWN, 1, B)
+    assert world.succession.successor == b"", "it is none any more"
+    assert world.answer() == (OWN, 1, b"")
+    assert not world.asked
+    assert world.told == [A, b"", B, b""]
+
+
+def test_it_is_asked_again_where_no_answer_came() -> None:
+    world = World()
+    world.succession.joined(1)
+    world.answer(error=GcsUnavailableError("no answer"))
+    world.succession.look()
+    world.answer()
+    assert world.succession.successor == A
+
+
+def test_an_answer_to_a_former_life_is_none_to_this_one() -> None:
+    world = World()
+    world.succession.joined(1)
+    world.succession.joined(2)
+    world.answer()
+    assert world.succession.successor == b""
+    assert world.answer() == (OWN, 2, A)
+    assert world.succession.successor == A

@@ -1,0 +1,216 @@
+"""What a node remembers by itself: on a disk that is full, at its end, and in its next life.
+
+What    flush() with a ledger that cannot be written; what close() writes of whom; key-value pairs,
+        which are on disk or refused.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import msgpack
+import pytest
+
+from zray.brokers.gcs.records import code_hash
+from zray.brokers.lineage.job_logs import Written
+from zray.brokers.lineage.local_tables import _FAILURES_SHOWN, Catalog
+from zray.brokers.storage.store import Delete
+from zray.brokers.storage.write_batch import write
+from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
+from zray.protocol import outcome
+
+NODE, DRIVER, ACTOR = b"the-node", b"a-driver", b"a-driver-actor-1"
+DETAILS = {
+    **{"name": None, "namespace": "", "class": "Actor", "restarts": 0, "detached": True},
+    "entrypoint": "main.py",
+}
+
+
+def opened(folder: Path, *, durable: bool = True) -> Catalog:
+    return Catalog(str(folder), node=NODE, durable=durable, resources={"CPU": 10_000})
+
+
+def test_a_ledger_that_cannot_be_written_does_not_end_the_node_and_is_tried_again(
+    tmp_path, monkeypatch, capsys
+):
+    catalog = opened(tmp_path)
+    failing = [True]
+    flush = catalog.lineage.flush
+
+    def full() -> list[Written]:
+        if failing[0]:
+            raise GcsError("no space left on device")
+        return flush()
+
+    monkeypatch.setattr(catalog.lineage, "flush", full)
+    for _ in range(3 * _FAILURES_SHOWN):
+        catalog.flush(time.time())
+    assert catalog.statistics()["write_failures"] == 3 * _FAILURES_SHOWN
+    told = capsys.readouterr().out
+    assert told.count("no space left on device") == _FAILURES_SHOWN, "a log has an end"
+    failing[0] = False
+    catalog.flush(time.time())
+    assert catalog.statistics()["write_failures"] == 3 * _FAILURES_SHOWN
+    catalog.close(time.time())
+
+
+def test_a_batch_that_cannot_be_recorded_is_queued_all_the_same(tmp_path, monkeypatch):
+    catalog = opened(tmp_path)
+
+    def full(_job: str, _records: list[bytes]) -> None:
+        raise GcsError("no space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(catalog.lineage, "append", full)
+        catalog.tasks_submitted(DRIVER.hex(), DRIVER, [[1, 1, 1, 0, 1, 0, 1]], [b"arguments"])
+    assert catalog.statistics()["write_failures"] == 1
+    catalog.tasks_submitted(DRIVER.hex(), DRIVER, [[1, 2, 1, 0, 1, 0, 1]], [b"arguments"])
+    assert catalog.statistics()["ledger_records"] == 1
+    catalog.close(time.time())
+
+
+@pytest.mark.parametrize("is_alone", [True, False])
+def test_long_arguments_are_kept_where_a_task_may_have_to_run_again(tmp_path, is_alone):
+    catalog, job, row = opened(tmp_path), DRIVER.hex(), [1, 1, 2, 0, 2, 0, 1]
+    payload = msgpack.packb([b"\x80" + bytes(2000) + b".", outcome.holding([ACTOR], b"\x80.")])
+    position = catalog.tasks_submitted(job, DRIVER, [row], [payload], is_alone=is_alone)
+    kept = ["took", DRIVER, row, [[1, [ACTOR]]]] if is_alone else ["tasks", DRIVER, row, payload]
+    assert msgpack.unpackb(catalog.submitted(job, position)) == kept
+    catalog.close(time.time())
+
+
+@pytest.mark.parametrize("durable", [True, False])
+def test_what_nobody_can_open_again_is_not_written_at_the_end(tmp_path, durable, monkeypatch):
+    catalog = opened(tmp_path, durable=durable)
+    catalog.job_started(DRIVER, 1, DETAILS, time.time())
+    catalog.actor_created(ACTOR, b"class", DRIVER.hex(), DETAILS)
+    written: list[int] = []
+    write = catalog.write
+    monkeypatch.setattr(catalog, "write", lambda: (written.append(1), write()))
+    catalog.close(time.time())
+    assert bool(written) is durable
+    if durable:
+        again = opened(tmp_path)
+        (record,) = again.actors()
+        assert record.actor_id == ACTOR
+        again.close(time.time())
+
+
+def test_of_the_dead_only_the_latest_are_kept_in_this_life_and_the_next(tmp_path, monkeypatch):
+    monkeypatch.setattr("zray.brokers.lineage.local_tables._DEAD_ACTORS_MAX", 3)
+    monkeypatch.setattr("zray.brokers.lineage.local_tables._BURIED_TOGETHER", 2)
+
+    def lives(catalog: Catalog, numbers: range) -> list[int]:
+        for number in numbers:
+            name = f"named {number}" if number % 2 else None
+            catalog.actor_created(bytes([number]), b"", "00", DETAILS | {"name": name})
+            catalog.write()
+            catalog.actor_died(bytes([number]))
+        catalog.write()
+        return sorted(record.actor_id[0] for record in catalog.actors())
+
+    catalog = opened(tmp_path)
+    assert lives(catalog, range(9)) == [6, 7, 8]
+    catalog.close(time.time())
+    catalog = opened(tmp_path)
+    assert lives(catalog, range(9, 11)) == [8, 9, 10]
+    catalog.close(time.time())
+
+
+# ------------------------------------------------------------------------------------- key-value
+
+
+@pytest.fixture
+def kv(tmp_path):
+    catalog = opened(tmp_path)
+    yield lambda op, *arguments: catalog.kv(op, list(arguments))
+    catalog.close(time.time())
+
+
+def test_put_says_whether_the_key_is_new_and_keeps_it_unless_told_to_overwrite(kv):
+    assert kv("put", "", b"key", b"1", True)
+    assert not kv("put", "", b"key", b"2", False)
+    assert kv("get", "", b"key") == b"1"
+    assert not kv("put", "", b"key", b"3", True)
+    assert kv("get", "", b"key") == b"3"
+    assert kv("exists", "", b"key")
+    assert kv("delete", "", b"key")
+    assert not kv("delete", "", b"key")
+    assert not kv("exists", "", b"key")
+    assert kv("get", "", b"key") is None
+    with pytest.raises(RemoteProtocolError, match="'drop'"):
+        kv("drop", "", b"key")
+
+
+def test_namespaces_do_not_see_each_other(kv):
+    kv("put", "a", b"bc", b"1", True)
+    kv("put", "ab", b"c", b"2", True)
+    assert kv("get", "a", b"bc") == b"1"
+    assert kv("get", "a", b"c") is None
+    assert kv("keys", "ab", b"") == [b"c"]
+    with pytest.raises(GcsError, match="zero"):
+        kv("put", "a\0b", b"key", b"", True)
+
+
+def test_keys_are_listed_by_prefix_in_order(kv, monkeypatch):
+    monkeypatch.setattr("zray.brokers.gcs.standalone._PAGE_LEN", 1)
+    for key in (b"b", b"a2", b"a1", b"\0", b""):
+        kv("put", "", key, b"", True)
+    assert kv("keys", "", b"") == [b"", b"\0", b"a1", b"a2", b"b"]
+    assert kv("keys", "", b"a") == [b"a1", b"a2"]
+
+
+def test_an_empty_key_and_value_are_as_good_as_any(kv):
+    assert kv("put", "", b"", b"", True)
+    assert kv("get", "", b"") == b""
+
+
+def test_a_malformed_field_is_refused_by_its_name_as_the_gcs_does(kv):
+    with pytest.raises(RemoteProtocolError, match="'value'"):
+        kv("put", "", b"key", "text", True)
+    with pytest.raises(RemoteProtocolError, match="takes the fields"):
+        kv("get", "")
+    assert kv("keys", "", b"") == []
+
+
+def test_a_key_that_is_too_long_is_refused_with_the_bound(kv):
+    kv("put", "", b"k" * 499, b"", True)
+    with pytest.raises(GcsError, match="500 bytes"):
+        kv("put", "", b"k" * 500, b"", True)
+
+
+def test_while_the_disk_is_full_all_goes_on_but_for_what_users_store(tmp_path, monkeypatch):
+    catalog = opened(tmp_path)
+    code = b"code"
+    with monkeypatch.context() as patch:
+
+        def full(_changes: object) -> None:
+            raise GcsUnavailableError("the disk is full")
+
+        patch.setattr(catalog.store.store, "commit", full)
+        with pytest.raises(GcsUnavailableError):
+            catalog.kv("put", ["", b"key", b"1", True])
+        assert catalog.kv("get", ["", b"key"]) is None
+        catalog.keep_function(code_hash(code), code)
+        assert catalog.function(code_hash(code)) == code
+        assert catalog.actor_created(ACTOR, b"", "00", DETAILS | {"name": "a"}) is None
+        assert catalog.actor_created(b"other", b"", "00", DETAILS | {"name": "a"}) == ACTOR
+        assert catalog.actor_named("a", "") == ACTOR
+        assert catalog.statistics()["unwritten_keys"] == 3
+    assert catalog.kv("put", ["", b"key", b"1", True])
+    catalog.close(time.time())
+    again = opened(tmp_path)
+    assert again.function(code_hash(code)) == code
+    assert [(record.actor_id, record.state) for record in again.actors()] == [(ACTOR, "dead")]
+    again.close(time.time())
+
+
+def test_a_name_whose_actor_was_lost_with_damaged_tables_is_free(tmp_path):
+    catalog = opened(tmp_path)
+    catalog.actor_created(ACTOR, b"", "00", DETAILS | {"name": "a"})
+    write(catalog.store, [Delete("actors", ACTOR)])
+    catalog.close(time.time())
+    again = opened(tmp_path)
+    assert again.actor_created(b"other", b"", "00", DETAILS | {"name": "a"}) is None
+    again.close(time.time())

@@ -1,0 +1,294 @@
+"""The books of a dead home's objects, taken over by its successor.
+
+What    Cases by hand, then a Hypothesis machine: nodes hear of a death and of the successor in any
+        order, while references are passed on and dropped. Nobody waits for ever, and in the end
+        nothing is left.
+Never   opens a socket; sleeps.
+"""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import precondition, rule
+
+from tests.brokers.nodes_world import COPIES_DIED, HOME_DIED, PLAIN, is_there
+from tests.brokers.objects.test_directory_nodes import NodesMachine, Trio
+from zray.protocol import outcome
+from zray.protocol.ids import node_of
+
+
+@pytest.fixture
+def trio() -> Trio:
+    """Return three nodes that a GCS has told of each other."""
+    trio = Trio()
+    trio.world.introduce()
+    return trio
+
+
+def _die(trio: Trio, *, heir: int | None) -> None:
+    """The first node dies, and all others hear who has its books."""
+    world, (victim, *others) = trio.world, trio.nodes
+    world.kill(victim.process)
+    for node in others:
+        world.declare(node, victim.process, b"" if heir is None else trio.nodes[heir].process)
+    world.settle()
+    world.bury()
+
+
+def _told(trio: Trio, process: bytes, identity: bytes) -> bytes:
+    trio.world.locate(process, identity)
+    trio.world.settle()
+    return trio.world.process(process).told[identity]
+
+
+@pytest.mark.parametrize("heir", [1, 2])
+def test_a_copy_is_found_through_the_successor(trio: Trio, heir: int) -> None:
+    """B has pulled A's object, and C has its reference alone."""
+    world = trio.world
+    made = world.put(trio.a, [], large=True)
+    for other in (trio.b, trio.c):
+        world.give(trio.a, other, made)
+    world.settle()
+    assert is_there(_told(trio, trio.b, made))
+    _die(trio, heir=heir)
+    assert _told(trio, trio.c, made)[0] == outcome.STORED
+    world.drop(trio.b, made)
+    world.settle()
+    assert _told(trio, trio.c, made)[0] == outcome.STORED, "C holds it still"
+    world.finish()
+
+
+def test_a_small_value_that_somebody_knows_is_the_successor_s(trio: Trio) -> None:
+    world = trio.world
+    made = world.put(trio.a, [], large=False)
+    for other in (trio.b, trio.c):
+        world.give(trio.a, other, made)
+    world.settle()
+    assert _told(trio, trio.b, made) == PLAIN
+    _die(trio, heir=2)
+    assert _told(trio, trio.c, made) == PLAIN
+    world.finish()
+
+
+def test_a_result_that_was_kept_for_the_dead_is_kept_for_the_successor(trio: Trio) -> None:
+    """C has the reference, B the value, which nobody but A had asked it to keep."""
+    world = trio.world
+    made = world.compute(trio.b, trio.a, [], large=True)
+    world.settle()
+    world.hold(trio.a, made)
+    world.give(trio.a, trio.c, made)
+    world.settle()
+    _die(trio, heir=2)
+    assert _told(trio, trio.c, made)[0] == outcome.STORED
+    world.finish()
+
+
+def test_who_waits_when_the_home_dies_is_answered_by_the_successor(trio: Trio) -> None:
+    world = trio.world
+    made = world.compute(trio.b, trio.a, [], large=True)
+    world.hold(trio.a, made)
+    world.give(trio.a, trio.c, made)
+    trio.link(0, 2)
+    world.read(trio.c)
+    world.locate(trio.c, made)
+    trio.step()
+    assert world.process(trio.c).awaited == {made}
+    _die(trio, heir=1)
+    assert is_there(world.process(trio.c).told[made])
+    world.finish()
+
+
+def test_without_a_successor_it_is_the_owner_s_death(trio: Trio) -> None:
+    world = trio.world
+    made = world.put(trio.a, [], large=True)
+    world.give(trio.a, trio.c, made)
+    world.settle()
+    world.notice(trio.nodes[2], trio.nodes[0].process)
+    world.locate(trio.c, made)
+    world.settle()
+    assert world.process(trio.c).awaited == {made}, "nobody knows yet whether it is dead"
+    _die(trio, heir=None)
+    assert world.process(trio.c).told[made] == HOME_DIED
+    world.finish()
+
+
+def test_what_nobody_has_is_lost_when_all_have_spoken(trio: Trio) -> None:
+    world, (victim, heir, slow) = trio.world, trio.nodes
+    made = world.put(trio.a, [], large=True)
+    for other in (trio.b, trio.c):
+        world.give(trio.a, other, made)
+    world.settle()
+    world.kill(victim.process)
+    world.declare(heir, victim.process, heir.process)
+    world.locate(trio.b, made)
+    world.settle()
+    assert world.process(trio.b).awaited == {made}, "C may have it"
+    world.declare(slow, victim.process, heir.process)
+    world.settle()
+    assert world.process(trio.b).told[made] == COPIES_DIED
+    world.finish()
+
+
+def test_books_pass_on_when_the_successor_dies_as_well(trio: Trio) -> None:
+    world, (first, second, last) = trio.world, trio.nodes
+    made = world.put(trio.a, [], large=True)
+    for other in (trio.b, trio.c):
+        world.give(trio.a, other, made)
+    world.settle()
+    assert is_there(_told(trio, trio.c, made))
+    _die(trio, heir=1)
+    assert last.objects.homes.of(made) == second.process
+    world.kill(second.process)
+    world.declare(last, second.process, last.process)
+    world.settle()
+    world.bury()
+    assert last.objects.homes.of(made) == last.process
+    assert first.process in last.objects.homes.inherited
+    assert _told(trio, trio.c, made)[0] == outcome.STORED
+    world.finish()
+
+
+@pytest.mark.parametrize("heir", [1, 2])
+@pytest.mark.parametrize("first", [1, 2])
+def test_second_copies_are_the_successor_s_with_what_they_contain(
+    trio: Trio, heir: int, first: int
+) -> None:
+    """B has a second copy of A's value, and of the reference's in it."""
+    world, (home, *others) = trio.world, trio.nodes
+    inner = world.put(trio.a, [], large=False)
+    outer = world.put(trio.a, [inner], large=False)
+    world.drop(trio.a, inner)
+    home.objects.copies.want(trio.a, 1, [outer])
+    world.settle()
+    assert home.cluster.answered == [(trio.a, 1)]
+    assert {inner, outer} <= others[0].objects.entries.keys()
+    world.kill(home.process)
+    for node in sorted(others, key=lambda node: node is not trio.nodes[first]):
+        world.declare(node, home.process, trio.nodes[heir].process)
+    world.settle()
+    world.bury()
+    world.finish()
+
+
+def test_a_successor_is_heard_by_who_does_not_know_of_its_office(trio: Trio) -> None:
+    world, (home, heir, slow) = trio.world, trio.nodes
+    made = world.put(trio.a, [], large=False)
+    world.give(trio.a, trio.b, made)
+    world.settle()
+    assert _told(trio, trio.b, made) == PLAIN
+    world.kill(home.process)
+    world.declare(heir, home.process, heir.process)
+    heir.objects.copies.want(trio.b, 1, [made])
+    world.settle()
+    assert made in slow.objects.entries
+    world.declare(slow, home.process, heir.process)
+    world.settle()
+    world.bury()
+    world.finish()
+
+
+def _leave(trio: Trio) -> None:
+    """The first node is to leave; the second one will have its books."""
+    world, (leaving, heir, _third) = trio.world, trio.nodes
+    takeovers = leaving.cluster.objects_elsewhere.takeovers
+    takeovers.successor = lambda: heir.process
+    for _ in range(2):  # What has to be fetched first is there when it is asked for again.
+        takeovers.move_out()
+        world.settle()
+    assert takeovers.at_risk == 0
+
+
+def test_the_successor_of_a_node_that_leaves_has_its_objects_before(trio: Trio) -> None:
+    """C has a reference to a value of A, and in that value is another one."""
+    world, heir = trio.world, trio.nodes[1]
+    inner = world.put(trio.a, [], large=True)
+    outer = world.put(trio.a, [inner], large=True)
+    world.give(trio.a, trio.c, outer)
+    world.settle()
+    assert trio.nodes[0].cluster.objects_elsewhere.at_risk == 0, "nobody would have its books"
+    _leave(trio)
+    _die(trio, heir=1)
+    assert _told(trio, trio.c, outer)[0] == outcome.STORED
+    world.hold(trio.c, inner)
+    assert _told(trio, trio.c, inner)[0] == outcome.STORED
+    world.drop(trio.c, outer)
+    world.drop(trio.c, inner)
+    world.settle()
+    assert not heir.store.objects
+    world.finish()
+
+
+def test_a_node_that_stays_after_all_has_its_objects_alone(trio: Trio) -> None:
+    world, (leaving, heir, _third) = trio.world, trio.nodes
+    made = world.put(trio.a, [], large=True)
+    world.give(trio.a, trio.c, made)
+    world.settle()
+    _leave(trio)
+    assert made in heir.store.objects.values()
+    heir.cluster.objects_elsewhere.stays(leaving.process)
+    world.settle()
+    assert made not in heir.store.objects.values()
+    assert _told(trio, trio.c, made)[0] == outcome.STORED
+    world.finish()
+
+
+class TakeoverMachine(NodesMachine):
+    """Any order in which nodes hear of a death and of the successor."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.world.introduce()
+        self.heirs: dict[bytes, bytes] = {}
+
+    @precondition(lambda self: self.world.dead)
+    @rule(data=st.data())
+    def declare(self, data: st.DataObject) -> None:
+        (victim,) = self.world.dead
+        living = self.world.living
+        heir = self.heirs.setdefault(victim, data.draw(st.sampled_from(living)).process)
+        node = data.draw(st.sampled_from(living))
+        if victim not in node.cluster.membership.ended:
+            self.world.declare(node, victim, heir)
+
+    def teardown(self) -> None:
+        world = self.world
+        for victim in world.dead:
+            heir = self.heirs.get(victim, b"")
+            for node in world.living:
+                if victim not in node.cluster.membership.ended:
+                    world.declare(node, victim, heir)
+        world.settle()
+        world.bury()
+        world.settle()
+        for node in world.living:
+            for identity, process in node.processes.items():
+                for subject in sorted(process.held):
+                    if subject in world.primary or node_of(subject) in world.dead:
+                        process.told.pop(subject, None)
+                        world.locate(identity, subject)
+        here = {each for node in world.living for each in node.store.objects.values()}
+        world.settle()
+        for node in world.living:
+            for process in node.processes.values():
+                for subject, found in process.told.items():
+                    if subject in here and subject in process.held and self.heirs:
+                        assert is_there(found), f"a living node has the value, not {found!r}"
+        super().teardown()
+
+
+TestTakeovers = TakeoverMachine.TestCase
+TestTakeovers.settings = settings(max_examples=1000, stateful_step_count=30, deadline=None)
+
+
+def test_lost_nodes_are_forgotten_unless_an_entry_names_them(trio: Trio) -> None:
+    made = trio.world.put(trio.a, [], large=True)
+    trio.world.give(trio.a, trio.b, made)
+    trio.world.settle()
+    _die(trio, heir=None)
+    home, node, _third = trio.nodes
+    node.cluster.membership.table_forgot(home.process)
+    node.objects.gone.update(b"%04d" % number + bytes(4) for number in range(1000))
+    node.cluster.objects_elsewhere._forget_gone()
+    assert node.objects.gone == {home.process}

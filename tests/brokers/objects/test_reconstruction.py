@@ -1,0 +1,334 @@
+"""Lost objects are made again: what runs, after what, and what is held for it.
+
+What    The real directory of a node whose other nodes die; a test plays scheduler and workers.
+Never   opens a socket.
+"""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import msgpack
+import pytest
+
+from zray.brokers.failover.object_recovery import keep_lineage
+from zray.brokers.lineage.local_tables import Catalog
+from zray.brokers.objects.directory import ObjectDirectory
+from zray.brokers.objects.reconstruction import BEYOND_CAP, NO_TASK, RUNS_ONCE, Batch
+from zray.brokers.objects.types import LINEAGE, Locate, Reconstruct, RunAgain
+from zray.protocol import outcome
+from zray.protocol.ids import node_id, object_id, process_id, return_number, task_of
+from zray.protocol.purposes import Purpose
+
+HOME, FAR, THIRD = (node_id(name) for name in (b"home", b"far!", b"more"))
+DRIVER, WORKER = process_id(HOME, b"\x81drv"), process_id(HOME, b"wrk1")
+MB = 1 << 20
+
+
+class World:
+    """The home of the objects, and all that its machine has commanded."""
+
+    def __init__(self) -> None:
+        self.objects = ObjectDirectory(HOME)
+        self.objects.copies_died_outcome = outcome.error(b"lost")
+        self.objects.reconstruction.explain = lambda reason: outcome.error(reason.encode())
+        for process in (DRIVER, WORKER):
+            self.objects.process_joined(process)
+        for node in (FAR, THIRD):
+            self.objects.node_joined(node)
+        self.told: dict[bytes, bytes] = {}
+        self.runs: list[RunAgain] = []
+        self.looks_always = True
+        """Whether the books are looked through after each step: that takes as long as they are."""
+
+    def settle(self) -> None:
+        """Do what the node does at the end of a wake."""
+        objects = self.objects
+        while objects.commands:
+            commands, objects.commands = objects.commands, []
+            for command in commands:
+                match command:
+                    case Reconstruct():
+                        objects.reconstruction.serve()
+                    case RunAgain():
+                        self.runs.append(command)
+                    case Locate(process, identity, found) if process == LINEAGE:
+                        objects.reconstruction.arrived(identity, found)
+                    case Locate(_process, identity, found):
+                        self.told[identity] = found
+        if self.looks_always:
+            self.look()
+
+    def look(self) -> None:
+        """Look whether the books agree with each other."""
+        self.objects.check()
+        self.objects.reconstruction.check()
+
+    def made(self, number: int, *inputs: bytes, node: bytes = FAR, why_not: str = "") -> bytes:
+        """A task of the driver has run at a node, and made a large object."""
+        identity = object_id(DRIVER, number)
+        if node != HOME:
+            self.objects.stored_at(node, identity, MB, DRIVER)
+        task_class = SimpleNamespace(client=DRIVER)
+        batch = Batch(task_of(identity), "job", number, task_class, number, [inputs], why_not, 100)
+        self.objects.reconstruction.made(identity, batch, 0)
+        self.settle()
+        return identity
+
+    def drop(self, *identities: bytes) -> None:
+        """The driver has no reference any more."""
+        self.objects.release(DRIVER, [], list(identities))
+        self.settle()
+
+    def lose(self, node: bytes) -> None:
+        """A node dies."""
+        self.objects.node_lost(node)
+        self.objects.process_died(node)
+        self.settle()
+
+    def get(self, identity: bytes) -> None:
+        """The driver asks for a value."""
+        self.objects.locate(DRIVER, [identity], Purpose.GET)
+        self.settle()
+
+    def take_runs(self) -> list[int]:
+        """Return the numbers of the tasks that are to run now."""
+        runs, self.runs = self.runs, []
+        return [run.batch.first + item for run in runs for item in range(run.low, run.high)]
+
+    def run(self, number: int, found: bytes = outcome.ELSEWHERE_OUTCOME) -> None:
+        """A task runs again, and makes what it made."""
+        if found == outcome.ELSEWHERE_OUTCOME:
+            self.objects.stored_at(THIRD, object_id(DRIVER, number), MB, HOME)
+        self.objects.reconstruction.ran(DRIVER, number, 0, 1, [found])
+        self.settle()
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def test_a_lost_result_is_made_when_somebody_asks_and_not_before(world: World) -> None:
+    result = world.made(1)
+    world.lose(FAR)
+    assert not world.take_runs()
+    world.get(result)
+    world.get(result)
+    assert world.take_runs() == [1]
+    assert not world.told
+    world.run(1)
+    assert world.objects.entries[result].pulling is not None, "the value is brought to who asked"
+    assert world.objects.reconstruction.counts()["made_again"] == 1
+
+
+def test_who_waits_when_the_node_dies_gets_the_value(world: World) -> None:
+    result = world.made(1)
+    world.get(result)
+    world.lose(FAR)
+    world.objects.pull_failed(result, outcome.error(b"gone"), no_room=False)
+    world.settle()
+    assert world.take_runs() == [1]
+    assert not world.told
+
+
+def test_parts_that_two_nodes_have_are_no_value(world: World) -> None:
+    """Each is named to the other as a source, since both were about to have it."""
+    other = node_id(b"4th!")
+    world.objects.node_joined(other)
+    result = world.made(1)
+    for node in (THIRD, other):
+        world.objects.locate(node, [result], Purpose.GET)
+    world.lose(FAR)
+    assert not world.take_runs()
+    for node in (THIRD, other) * 2:  # Neither gets it from the other, and both ask again.
+        world.objects.copy_gone(node, [result])
+        world.objects.locate(node, [result], Purpose.GET)
+        world.settle()
+    assert world.take_runs() == [1]
+
+
+def test_a_chain_of_which_nothing_is_left_is_made_from_its_beginning(world: World) -> None:
+    """A thousand tasks deep: each needs a run, and none a call inside of a call."""
+    world.looks_always = False
+    last = world.made(1)
+    for number in range(2, 1001):
+        last, before = world.made(number, last), last
+        world.drop(before)
+    assert world.objects.entries.keys() == {last}
+    world.look()
+    world.lose(FAR)
+    world.get(last)
+    for number in range(1, 1001):
+        assert world.take_runs() == [number]
+        world.run(number)
+        if number % 100 == 0:
+            world.look()
+    assert world.objects.entries.keys() == {last}, "what was made for it has gone again"
+    world.objects.pulled(last, 0, MB)
+    world.drop(last)
+    world.look()
+    assert not world.objects.reconstruction.origins
+
+
+def test_what_no_task_can_make_stays_while_it_is_needed(world: World) -> None:
+    put = object_id(DRIVER, 50)
+    world.objects.register(DRIVER, put, 0, MB, [], DRIVER)
+    first = world.made(1, put)
+    second = world.made(2, first)
+    world.drop(put, first)
+    assert put in world.objects.entries
+    assert first not in world.objects.entries
+    world.drop(second)
+    assert not world.objects.entries
+
+
+def test_of_several_returns_those_are_made_that_somebody_holds(world: World) -> None:
+    world.made(1)
+    kept = object_id(DRIVER, return_number(1, 2))
+    world.objects.stored_at(FAR, kept, MB, DRIVER)
+    origin = world.objects.reconstruction.origins[task_of(kept)]
+    world.objects.reconstruction.made(kept, origin.batch, 0)
+    world.drop(object_id(DRIVER, 1))
+    world.lose(FAR)
+    world.get(kept)
+    (run,) = world.runs
+    assert run.returns == 3
+    world.objects.reconstruction.ran(DRIVER, 1, 0, 1, [b"\x80a", b"\x80b", b"\x80c"])
+    world.settle()
+    assert world.told == {kept: b"\x80c"}
+
+
+def test_what_can_not_be_made_says_why(world: World) -> None:
+    called = object_id(DRIVER, 7)
+    world.objects.stored_at(FAR, called, MB, DRIVER)
+    once = world.made(1, why_not=RUNS_ONCE)
+    needs_it = world.made(2, once)
+    world.drop(once)
+    world.lose(FAR)
+    for identity in (called, needs_it):
+        world.get(identity)
+    assert world.told[called] == outcome.error(NO_TASK.encode())
+    assert b"an input" in world.told[needs_it]
+    assert not world.take_runs()
+
+
+def test_a_task_that_fails_again_is_an_error_for_who_waits_and_runs_for_the_next(
+    world: World,
+) -> None:
+    result = world.made(1)
+    world.lose(FAR)
+    world.get(result)
+    world.run(1, outcome.error(b"no such file"))
+    assert world.told.pop(result) == outcome.error(b"no such file")
+    world.take_runs()
+    world.get(result)
+    assert world.take_runs() == [1]
+
+
+def test_who_ends_while_inputs_are_made_leaves_nothing(world: World) -> None:
+    first = world.made(1)
+    result = world.made(2, first)
+    world.drop(first)
+    world.lose(FAR)
+    world.get(result)
+    assert world.take_runs() == [1]
+    world.objects.process_died(DRIVER)
+    world.settle()
+    world.run(1)
+    assert not world.objects.entries
+    assert not world.take_runs()
+
+
+def test_what_can_not_be_read_from_disk_is_made_again(world: World) -> None:
+    result = object_id(DRIVER, 1)
+    world.objects.register(WORKER, result, 0, MB, [], DRIVER)
+    world.made(1, node=HOME)
+    world.objects.unpinned(DRIVER, [result])
+    assert world.objects.spilled(result, "file")
+    world.get(result)
+    assert world.objects.reconstruction.unreadable(result)
+    world.settle()
+    assert world.take_runs() == [1]
+    assert not world.told
+
+
+def test_nothing_of_a_job_that_has_ended_runs_again(world: World) -> None:
+    result = world.made(1, world.made(2))
+    world.lose(FAR)
+    world.get(result)
+    assert world.take_runs() == [2]
+    world.objects.reconstruction.job_ended("job")
+    world.settle()
+    assert world.told[result][0] == outcome.ERROR
+    assert not world.objects.reconstruction.origins
+
+
+def _node(world: World, catalog: Catalog, store_bytes: int = 100 * MB) -> Any:
+    store = SimpleNamespace(disk_error=None, segment=SimpleNamespace(capacity_bytes=store_bytes))
+    return SimpleNamespace(objects=world.objects, store=store, catalog=catalog)
+
+
+def _record(catalog: Catalog, number: int, payload: bytes) -> int:
+    return catalog.tasks_submitted("job", DRIVER, [[0, number, 1, 0, 1, 0, 3]], [payload])
+
+
+def test_records_that_are_needed_outlive_the_cap(world: World, tmp_path: Any) -> None:
+    """Three times what the ledger may have is submitted after a task whose result is held."""
+    catalog = Catalog(str(tmp_path), node=HOME, durable=False, resources={}, lineage_bytes_max=MB)
+    try:
+        position = _record(catalog, 1, b"needed")
+        result = world.made(1)
+        batch = world.objects.reconstruction.made_by[result].batch
+        batch.position = position
+        for _ in range(96):
+            _record(catalog, 2, bytes(32 << 10))
+            catalog.flush(0.0)
+            keep_lineage(_node(world, catalog))
+        assert catalog.submitted("job", position) is None
+        kept = catalog.submitted("job", batch.position)
+        assert kept is not None
+        assert msgpack.unpackb(kept)[3] == b"needed"
+        assert world.objects.reconstruction.counts()["not_repeatable"] == 0
+    finally:
+        catalog.close(0.0)
+
+
+def test_where_all_that_is_needed_is_too_much_the_oldest_is_given_up(
+    world: World, tmp_path: Any
+) -> None:
+    catalog = Catalog(str(tmp_path), node=HOME, durable=False, resources={}, lineage_bytes_max=MB)
+    try:
+        results = []
+        for number in range(1, 41):
+            position = _record(catalog, number, bytes(32 << 10))
+            results.append(world.made(number))
+            batch = world.objects.reconstruction.made_by[results[-1]].batch
+            batch.position, batch.nbytes = position, 32 << 10
+            catalog.flush(0.0)
+            keep_lineage(_node(world, catalog))
+        world.settle()
+        given_up = world.objects.reconstruction.counts()["not_repeatable"]
+        assert 0 < given_up < 40
+        world.lose(FAR)
+        world.get(results[0])
+        world.get(results[-1])
+        assert world.told == {results[0]: outcome.error(BEYOND_CAP.encode())}
+        assert world.take_runs() == [40]
+    finally:
+        catalog.close(0.0)
+
+
+def test_values_that_lineage_alone_needs_take_no_more_than_the_store(world: World) -> None:
+    results = []
+    for number in range(1, 5):
+        put = object_id(DRIVER, 50 + number)
+        world.objects.register(DRIVER, put, number * MB, MB, [], DRIVER)
+        results.append(world.made(number, put))
+        world.drop(put)
+    catalog: Any = SimpleNamespace(lineage_soon_cut=dict)
+    keep_lineage(_node(world, catalog, store_bytes=2 * MB))
+    world.settle()
+    assert set(world.objects.entries) - set(results) == {object_id(DRIVER, 50 + n) for n in (3, 4)}
+    assert world.objects.reconstruction.counts()["not_repeatable"] == 2

@@ -1,0 +1,158 @@
+"""Objects that are to be at two nodes, case by case; in any order: test_directory_nodes.py."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.brokers.nodes_world import COPIES_DIED, PLAIN, Node, is_there
+from tests.brokers.objects.test_directory_nodes import Trio
+from tests.brokers.objects.test_ownership import _die, _told
+
+ACTOR = b"actor"
+
+
+@pytest.fixture
+def trio() -> Trio:
+    """Return three nodes that a GCS has told of each other."""
+    trio = Trio()
+    trio.world.introduce()
+    return trio
+
+
+def _is_at(node: Node, identity: bytes) -> bool:
+    return identity in node.store.objects.values()
+
+
+def _copied(trio: Trio, identity: bytes, question: int = 1) -> bool:
+    """An actor of the first node names an object; returns whether it hears that it may go on."""
+    first = trio.nodes[0]
+    first.objects.copies.want(ACTOR, question, [identity])
+    trio.step()
+    assert (ACTOR, question) not in first.cluster.answered, "nobody has it yet"
+    trio.world.settle()
+    return (ACTOR, question) in first.cluster.answered
+
+
+def test_a_value_is_at_the_successor_before_its_reference_leaves(trio: Trio) -> None:
+    world = trio.world
+    inner = world.put(trio.a, [], large=True)
+    made = world.put(trio.a, [inner], large=True)
+    assert _copied(trio, made)
+    for identity in (inner, made):
+        assert [_is_at(each, identity) for each in trio.nodes] == [True, True, False]
+    world.give(trio.a, trio.c, made)
+    world.settle()
+    _die(trio, heir=1)
+    assert is_there(_told(trio, trio.c, made))
+    world.hold(trio.c, inner)
+    assert is_there(_told(trio, trio.c, inner))
+    world.finish()
+
+
+def test_a_small_value_is_known_to_the_successor(trio: Trio) -> None:
+    world = trio.world
+    made = world.put(trio.a, [], large=False)
+    assert _copied(trio, made)
+    world.give(trio.a, trio.c, made)
+    world.settle()
+    _die(trio, heir=1)
+    assert _told(trio, trio.c, made) == PLAIN
+    world.finish()
+
+
+def test_a_result_is_at_its_callers_node_before_it_hears_of_it(trio: Trio) -> None:
+    world = trio.world
+    inner = world.put(trio.a, [], large=True)
+    made = world.compute(trio.a, trio.c, [inner], large=True)
+    assert _copied(trio, made)
+    world.drop(trio.a, inner)
+    _die(trio, heir=1)
+    assert is_there(_told(trio, trio.c, made))
+    world.hold(trio.c, inner)
+    assert is_there(_told(trio, trio.c, inner)), "what it contains is at two nodes as well"
+    world.finish()
+
+
+def test_both_copies_go_with_the_last_reference(trio: Trio) -> None:
+    made = trio.world.put(trio.a, [], large=True)
+    assert _copied(trio, made)
+    trio.world.drop(trio.a, made)
+    trio.world.settle()
+    assert not any(_is_at(each, made) for each in trio.nodes)
+    trio.world.finish()
+
+
+def test_neither_copy_makes_way_where_memory_is_short(trio: Trio) -> None:
+    world = trio.world
+    mine = world.put(trio.a, [], large=True)
+    theirs = world.compute(trio.a, trio.c, [], large=True)
+    assert _copied(trio, mine)
+    assert _copied(trio, theirs, 2)
+    for node in trio.nodes:
+        for identity, _entry in node.objects.stored():
+            assert not node.objects.drop_copy(identity)
+    world.finish()
+
+
+def test_a_copy_that_is_lost_is_made_anew(trio: Trio) -> None:
+    world, (first, second, third) = trio.world, trio.nodes
+    made = world.put(trio.a, [], large=True)
+    assert _copied(trio, made)
+    world.kill(second.process)
+    for node in world.living:
+        world.notice(node, second.process)
+    first.objects.copies.sweep()
+    world.settle()
+    assert _is_at(third, made)
+    world.finish()
+
+
+def test_the_successor_has_another_copy_made(trio: Trio) -> None:
+    world, third = trio.world, trio.nodes[2]
+    made = world.put(trio.a, [], large=True)
+    assert _copied(trio, made)
+    world.give(trio.a, trio.b, made)
+    world.settle()
+    _die(trio, heir=1)
+    trio.nodes[1].objects.copies.sweep()
+    world.settle()
+    assert _is_at(third, made)
+    world.finish()
+
+
+def test_who_is_alone_is_answered_and_copies_follow_when_others_come(trio: Trio) -> None:
+    world, first = trio.world, trio.nodes[0]
+    keeper, first.objects.copies.keeper = first.objects.copies.keeper, lambda: None
+    made = world.put(trio.a, [], large=True)
+    first.objects.copies.want(ACTOR, 1, [made])
+    world.settle()
+    assert first.cluster.answered == [(ACTOR, 1)]
+    first.objects.copies.keeper = keeper
+    first.objects.copies.sweep()
+    world.settle()
+    assert _is_at(trio.nodes[1], made)
+    world.finish()
+
+
+def test_an_actor_waits_until_it_is_known_who_could_keep_it(trio: Trio) -> None:
+    world, first = trio.world, trio.nodes[0]
+    keeper, first.objects.copies.keeper = first.objects.copies.keeper, lambda: b""
+    made = world.put(trio.a, [], large=True)
+    first.objects.copies.want(ACTOR, 1, [made])
+    first.objects.copies.sweep()
+    world.settle()
+    assert not first.cluster.answered
+    first.objects.copies.keeper = keeper
+    first.objects.copies.sweep()
+    world.settle()
+    assert first.cluster.answered == [(ACTOR, 1)]
+    world.finish()
+
+
+def test_without_a_second_copy_it_is_lost(trio: Trio) -> None:
+    made = trio.world.put(trio.a, [], large=True)
+    trio.world.give(trio.a, trio.c, made)
+    trio.world.settle()
+    _die(trio, heir=1)
+    assert _told(trio, trio.c, made) == COPIES_DIED
+    trio.world.finish()

@@ -1,0 +1,371 @@
+"""What stays in a node's memory and what makes way: extents that are sent from, and copies.
+
+What    The real store with a small segment and a real directory of a node among others. Spilling
+        itself is tests/brokers/objects/test_spill.py's, and tests/sim's.
+Never   sends anything.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.waiting import wait_until
+from zray.brokers.objects.allocator import Extent
+from zray.brokers.objects.directory import ObjectDirectory
+from zray.brokers.objects.spill import SpillStore
+from zray.brokers.objects.spill_thread import SpillThread
+from zray.brokers.objects.store import Store
+from zray.brokers.objects.types import FreeExtent, Restore
+from zray.errors import ObjectStoreFullError
+from zray.protocol.ids import node_id, object_id, process_id
+from zray.protocol.limits import STORE_FULL_WAIT_S
+from zray.protocol.outcome import ON_DISK
+from zray.store.client_locks import lock_as_client
+from zray.store.segment import Segment
+
+OWN, OTHER = node_id(b"ours"), node_id(b"them")
+READER = process_id(OWN, b"read")
+MB = 1 << 20
+
+
+class Memory:
+    """A store of 4 MB, and what its directory has commanded."""
+
+    def __init__(self, folder: Path) -> None:
+        self.directory = ObjectDirectory(OWN)
+        self.directory.process_joined(READER)
+        self.directory.node_joined(OTHER)
+        self.asked: list[dict[bytes, list[bytes]]] = []
+        self.store = Store(
+            Segment.create(4 * MB, str(folder / "extents")),
+            SpillStore(str(folder)),
+            SpillThread(),
+            directory=self.directory,
+            ask_clients=lambda: None,
+            unpin=self.asked.append,
+            wake=lambda: None,
+        )
+
+    def allocate(self) -> list[Extent | None]:
+        """Ask for 1 MB; what is returned has the extent as soon as it is there."""
+        got: list[Extent | None] = []
+        self.store.allocate(OWN, MB, 0.0, lambda extent, _error: got.append(extent))
+        return got
+
+    def copy(self, number: int) -> bytes:
+        """Pull an object of the other node, for a process that has it mapped."""
+        identity = object_id(process_id(OTHER, b"made"), number)
+        directory = self.directory
+        directory.hold(READER, [identity])
+        directory.locate(READER, [identity])
+        directory.found(identity, None, MB, [OTHER])
+        (extent,) = self.allocate()
+        assert extent is not None
+        self.store.registered(extent.offset)
+        directory.pulled(identity, extent.offset, MB)
+        return identity
+
+    def perform(self) -> None:
+        """Free what the directory says is free."""
+        commands, self.directory.commands = self.directory.commands, []
+        for command in commands:
+            if isinstance(command, FreeExtent):
+                self.store.free_extent(command.offset)
+        self.store.serve(0.0)
+
+
+@pytest.fixture
+def memory(tmp_path: Path) -> Iterator[Memory]:
+    made = Memory(tmp_path)
+    yield made
+    made.directory.check()
+    made.store.close()
+
+
+def test_an_extent_that_is_sent_from_outlives_its_object(memory: Memory) -> None:
+    identity = memory.copy(1)
+    offset = memory.directory.entries[identity].offset
+    memory.store.pin(offset)
+    memory.store.pin(offset)
+    memory.directory.release(READER, [(identity, 1)], [])
+    memory.perform()
+    used = memory.store.allocator.used_bytes
+    assert used == MB
+    memory.store.unpin(offset)
+    assert memory.store.allocator.used_bytes == used, "it is pinned twice"
+    memory.store.unpin(offset)
+    assert not memory.store.allocator.used_bytes
+
+
+def test_copies_make_way_without_being_written(memory: Memory) -> None:
+    copies = [memory.copy(number) for number in range(4)]
+    got = memory.allocate()
+    assert memory.asked == [{READER: copies}], "all of them are mapped"
+    memory.directory.unpinned(READER, copies)
+    memory.store.serve(1.0)
+    memory.perform()
+    assert got
+    assert not memory.store.spilling
+    assert [each for each in copies if memory.directory.entries[each].offset < 0] == copies[:1]
+
+
+def test_a_copy_that_is_sent_on_does_not_make_way(memory: Memory) -> None:
+    copies = [memory.copy(number) for number in range(4)]
+    memory.directory.unpinned(READER, copies)
+    memory.store.pin(memory.directory.entries[copies[0]].offset)
+    got = memory.allocate()
+    memory.perform()
+    assert got
+    assert [each for each in copies if memory.directory.entries[each].offset < 0] == [copies[1]]
+    memory.store.unpin(memory.directory.entries[copies[0]].offset)
+
+
+def test_at_the_memory_limit_the_store_makes_room_instead_of_growing(
+    memory: Memory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copies = [memory.copy(number) for number in range(2)]
+    memory.directory.unpinned(READER, copies)
+    monkeypatch.setattr(memory.store.segment.room, "shortage", lambda *_, **__: "group x is full")
+    memory.store.allocator.prefaulted(0)
+    got = memory.allocate()
+    memory.perform()
+    assert got
+    assert [each for each in copies if memory.directory.entries[each].offset < 0] == copies[:1]
+    assert memory.store.allocator.used_bytes == 2 * MB
+
+
+def test_a_store_that_may_not_grow_and_has_nothing_to_give_says_which_limit_it_was(
+    memory: Memory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory.store.segment.room, "shortage", lambda *_, **__: "group x is full")
+    memory.store.spill.capacity_bytes = MB // 2
+    errors: list[Exception | None] = []
+    memory.store.allocate(OWN, MB, 0.0, lambda _extent, error: errors.append(error))
+    memory.store.serve(STORE_FULL_WAIT_S + 1)
+    (error,) = errors
+    assert isinstance(error, ObjectStoreFullError)
+    assert "can't grow: group x is full" in str(error)
+
+
+def test_what_has_no_room_beside_objects_in_use_gets_an_extent_on_disk(memory: Memory) -> None:
+    """It takes no memory, so nothing of it is written to disk to make room."""
+    for number in range(4):
+        memory.copy(number)
+    got = [*memory.allocate(), *memory.allocate()]
+    assert not got, "they may be given back"
+    waiting: list[Extent | None] = []
+    memory.store.allocate(OWN, 8 * MB, 0.0, lambda extent, _error: waiting.append(extent))
+    memory.store.serve(STORE_FULL_WAIT_S + 1)
+    (large,) = waiting
+    assert large is not None
+    assert large.offset >= ON_DISK
+    segment = memory.store.segment
+    segment.commit(large.offset, large.nbytes)
+    segment.writable(large.offset, 5)[:] = b"large"
+    view = segment.readers.view(large.offset, large.nbytes)
+    view[:5] = b"other"
+    assert segment.readable(large.offset, 5) == b"large"
+    memory.store.freed(OWN, [large.offset])
+    assert memory.store.spill.used_bytes == 2 * MB
+    assert bytes(view[:5]) == b"other"
+
+
+def test_what_tasks_hold_that_wait_for_memory_themselves_is_not_waited_for(memory: Memory) -> None:
+    copies = [memory.copy(number) for number in range(4)]
+    directory = memory.directory
+    assert not memory.store.is_awaited_by(READER), "it has what it wants"
+    spilled = object_id(process_id(OWN, b"made"), 1)
+    directory.hold(READER, [spilled])
+    directory.entry(spilled).file = "on disk"
+    directory.entry(spilled).known, directory.entry(spilled).outcome = True, b"\2"
+    directory.locate(READER, [spilled])
+    (*_others, restore) = directory.commands
+    assert isinstance(restore, Restore)
+    assert not memory.store.is_awaited_by(READER), "nobody has waited for room yet"
+    got = memory.allocate()
+    assert memory.store.is_awaited_by(READER)
+    memory.store.serve(0.01)
+    assert not got, "clients may give something back"
+    memory.store.serve(0.1)
+    (extent,) = got
+    assert extent is not None
+    assert extent.offset >= ON_DISK
+    directory.release(READER, [(copies[0], 1)], [])
+    memory.perform()
+    assert memory.allocate()[0] is not None, "there is room in memory again"
+
+
+def test_who_waits_for_what_it_has_made_itself_waits_for_memory_too(memory: Memory) -> None:
+    directory = memory.directory
+    (extent,) = memory.allocate()
+    assert extent is not None
+    made = object_id(READER, 1)
+    directory.register(READER, made, extent.offset, MB, [], READER)
+    directory.unpinned(READER, [made])
+    assert directory.spilled(made, "on disk")
+    assert not directory.is_being_served(READER)
+    directory.locate(READER, [made])
+    assert directory.is_being_served(READER)
+    assert directory.restored(made, extent.offset)
+    assert not directory.is_being_served(READER)
+
+
+def test_room_that_is_free_on_disk_again_is_used_though_the_disk_was_full(memory: Memory) -> None:
+    for number in range(4):
+        memory.copy(number)
+    memory.store.spill.capacity_bytes = MB
+    got = memory.allocate()
+    memory.store.serve(0.3)
+    (first,) = got
+    assert first is not None
+    assert first.offset >= ON_DISK
+    got = memory.allocate()
+    memory.store.serve(0.3)
+    assert not got, "all is full"
+    memory.store.freed(OWN, [first.offset])
+    memory.store.serve(0.4)
+    assert got[0] is not None
+
+
+def test_spare_extents_have_memory(memory: Memory) -> None:
+    """Who gets one writes to it without a commit: a lack of memory would be a signal there."""
+    for _ in range(2):
+        (extent,) = memory.allocate()
+        assert extent is not None
+        for offset in [*memory.store.spares(OWN, MB), *([] if extent.fresh else [extent.offset])]:
+            assert not memory.store.segment.holes(offset, MB)
+
+
+def test_what_is_lent_ahead_is_no_more_than_half_of_the_memory(memory: Memory) -> None:
+    """And the fresh ones are named, since nobody has committed them."""
+    store = memory.store
+    warm, fresh = store.ahead(OWN, MB)
+    assert len(warm) + len(fresh) == 2
+    assert not any(store.segment.holes(offset, MB) for offset in warm)
+    assert store.ahead(OWN, MB) == ([], [])
+    store.freed(OWN, [*warm, *fresh])
+    assert store.allocator.used_bytes == 0
+
+
+def test_a_fresh_extent_that_comes_back_unused_is_fresh_for_the_next(memory: Memory) -> None:
+    store = memory.store
+    _warm, fresh = store.ahead(OWN, MB)
+    assert fresh
+    store.freed(OWN, fresh)
+    warm_again, fresh_again = store.ahead(READER, MB)
+    assert set(fresh) <= set(fresh_again)
+    assert not any(store.segment.holes(offset, MB) for offset in warm_again)
+
+
+def test_nothing_is_lent_ahead_while_somebody_waits_for_room(memory: Memory) -> None:
+    taken = [memory.allocate() for _ in range(5)]
+    assert taken[-1] == []
+    assert memory.store.ahead(READER, 4096) == ([], [])
+
+
+def test_who_waits_for_memory_that_only_those_have_who_wait_too_gets_the_disk_at_once(
+    memory: Memory,
+) -> None:
+    copies = [memory.copy(number) for number in range(4)]
+    got: list[Extent | None] = []
+    memory.store.allocate(READER, MB, 0.0, lambda extent, _error: got.append(extent))
+    memory.store.serve(0.001)
+    assert not got, "it may have an array that nobody needs"
+    memory.store.unpinned(READER, [])
+    memory.perform()
+    (extent,) = got
+    assert extent is not None
+    assert extent.offset >= ON_DISK
+    assert all(memory.directory.entries[each].offset >= 0 for each in copies)
+
+
+def test_of_much_that_goes_to_disk_at_once_some_old_objects_follow(memory: Memory) -> None:
+    """They are the oldest that nobody uses. Who knows where one lies is asked first."""
+    store, directory = memory.store, memory.directory
+    made = [object_id(READER, number + 1) for number in range(4)]
+    for identity in made:
+        (extent,) = memory.allocate()
+        assert extent is not None
+        directory.register(READER, identity, extent.offset, MB, [], READER)
+        store.registered(extent.offset)
+    directory.unpinned(READER, [made[1]])
+    passed: list[Extent | None] = []
+    for number in range(17):
+        store.allocate(OWN, MB, number * 0.2, lambda extent, _error: passed.append(extent))
+    assert all(extent is not None and extent.offset >= ON_DISK for extent in passed)
+    assert len(passed) == 17, "nobody waits for what is written"
+    assert memory.asked == [{READER: [made[0]]}]
+    assert not store.spilling
+    for number in range(17, 33):
+        store.allocate(OWN, MB, number * 0.2, lambda extent, _error: passed.append(extent))
+    assert list(store.spilling) == [made[1]], "the first is in use still"
+    wait_until(lambda: (store.settle(), not store.spilling)[1])
+    memory.perform()
+    assert [directory.entries[each].file is None for each in made] == [True, False, True, True]
+    assert memory.allocate()[0].offset < ON_DISK, "there is room in memory again"
+
+
+def connect(memory: Memory) -> Segment:
+    """Attach to the store as a client does."""
+    segment = memory.store.segment
+    writable, read_only = map(os.dup, segment.fds())
+    lock_as_client(read_only, READER)
+    return Segment.attach(writable, read_only, segment.capacity_bytes, segment.disk.path)
+
+
+def lease(memory: Memory, nbytes: int = MB) -> int:
+    memory.store.allocate(READER, nbytes, 0.0, lambda _extent, _error: None)
+    offset = list(memory.store.leased)[-1]
+    memory.store.segment.commit(offset, nbytes)
+    return offset
+
+
+def disconnect(memory: Memory) -> None:
+    memory.store.retain_mapped(READER)
+    memory.directory.process_died(READER)
+    memory.store.process_died(READER)
+    memory.perform()
+
+
+def used_bytes(memory: Memory) -> int:
+    return memory.store.statistics()["used_bytes"]
+
+
+def test_a_dropped_client_keeps_its_extents_until_it_closes_and_then_those_it_reads(
+    memory: Memory,
+) -> None:
+    client = connect(memory)
+    lease(memory)
+    view = client.readers.view(memory.directory.entries[memory.copy(1)].offset, MB)
+    disconnect(memory)
+    assert used_bytes(memory) == 2 * MB
+    client.close()
+    assert used_bytes(memory) == MB
+    del view
+    assert used_bytes(memory) == 0
+    assert not memory.store.pins
+
+
+def test_a_view_of_an_extent_on_disk_keeps_it_after_the_client_has_closed(memory: Memory) -> None:
+    client = connect(memory)
+    view = client.readers.view(lease(memory, 8 * MB), 8 * MB)
+    client.close()
+    disconnect(memory)
+    assert memory.store.statistics()["spill_bytes"] == 8 * MB
+    del view
+    assert memory.store.statistics()["spill_bytes"] == 0
+
+
+def test_a_write_that_is_under_way_at_close_does_not_reach_the_store(memory: Memory) -> None:
+    client = connect(memory)
+    offset = lease(memory)
+    target = client.writable(offset, MB)
+    client.close()
+    disconnect(memory)
+    target[:4] = b"late"
+    assert used_bytes(memory) == 0
+    assert memory.store.segment.copied(offset, 4) == bytes(4)

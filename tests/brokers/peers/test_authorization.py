@@ -1,0 +1,205 @@
+"""What clients and gateways say on links, message by message.
+
+What    Kinds for a role, what a client says of others, calls of gateways that are no data.
+Never   opens a socket.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from zray.brokers.peers.authorization import check_sources, refused_calls
+from zray.brokers.peers.validation import BreachError, RoleError, check_link_message, check_role
+from zray.errors import RemoteProtocolError
+from zray.protocol import frames, messages, peer_messages
+from zray.protocol.ids import return_number
+from zray.protocol.packing import packb
+from zray.protocol.peer_messages import LINK_ROWS
+from zray.protocol.relay import seal
+from zray.protocol.roles import Role
+from zray.serialization import blob
+from zray.serialization.safe_codec import encode_data
+
+PEER, OTHER = b"peer" + bytes(4), b"othr" + bytes(4)
+DRIVER, STRANGER = b"peerdriv", b"othrdriv"
+JOB, OTHERS_JOB = DRIVER.hex(), STRANGER.hex()
+WORKER, ACTOR = b"othr0001", b"othrdriv" + bytes(8)
+
+
+def look(role: Role, kind: int, fields: Sequence[Any]) -> None:
+    """Look at a message of a role as the node's door does."""
+    message = [1, kind, 0, *fields]
+    check_role(check_link_message(message, 0, PEER, OTHER), role, message, PEER)
+
+
+def job(name: str) -> dict[str, Any]:
+    return {"job": name, "cwd": None, "path": []}
+
+
+def ended(*actors: bytes) -> list[Any]:
+    return [[actor, "DEAD", None, None, 0, b"", None] for actor in actors]
+
+
+HASH = bytes(16)
+ITS_OWN: list[tuple[int, list[Any]]] = [
+    (peer_messages.BORROW, [1, {}, {}, [["ZRAY_JOB_ID", JOB], ["A", "b"]], False, False, False]),
+    (peer_messages.BORROW, [1, {}, {}, [], False, False, False]),
+    (peer_messages.CODE, [HASH, b"code", job(JOB)]),
+    (peer_messages.CODE, [HASH, b"code", None]),
+    (peer_messages.JOB_ENDED, [JOB]),
+    (messages.PROCESS_DIED, [DRIVER, "it left"]),
+    (messages.ACTOR_STATE, [ended(DRIVER + bytes(8))]),
+]
+OF_OTHERS_AS_A_NODE_MAY: list[tuple[int, list[Any]]] = [
+    (peer_messages.BORROW, [1, {}, {}, [["ZRAY_JOB_ID", OTHERS_JOB]], False, False, False]),
+    (messages.PROCESS_DIED, [WORKER, "it is said"]),
+]
+OF_OTHERS: list[tuple[int, list[Any]]] = [
+    (peer_messages.CODE, [HASH, b"code", job(OTHERS_JOB)]),
+    (peer_messages.JOB_ENDED, [OTHERS_JOB]),
+    (messages.ACTOR_STATE, [ended(DRIVER + bytes(8), ACTOR)]),
+]
+
+
+@pytest.mark.parametrize(("kind", "fields"), ITS_OWN)
+def test_a_client_speaks_of_itself_and_its_own_jobs(kind: int, fields: list[Any]) -> None:
+    look(Role.CLIENT, kind, fields)
+
+
+@pytest.mark.parametrize(("kind", "fields"), OF_OTHERS_AS_A_NODE_MAY)
+def test_what_a_client_says_of_others_is_refused(kind: int, fields: list[Any]) -> None:
+    with pytest.raises(RoleError, match="only of itself"):
+        look(Role.CLIENT, kind, fields)
+    look(Role.NODE, kind, fields)
+
+
+@pytest.mark.parametrize(("kind", "fields"), OF_OTHERS)
+@pytest.mark.parametrize("role", [Role.NODE, Role.CLIENT])
+def test_what_nobody_may_say_of_others_is_refused(role: Role, kind: int, fields: list[Any]) -> None:
+    with pytest.raises(BreachError, match="not its own"):
+        look(role, kind, fields)
+
+
+def test_what_processes_say_is_of_those_of_the_node_that_brings_it() -> None:
+    own, others = seal(WORKER, DRIVER, [b"x"]), seal(WORKER, STRANGER, [b"x"])
+    check_sources(Role.CLIENT, PEER, [*own, *own])
+    malicious: list[list[bytes]] = [others, [*own, *others], [b""], [WORKER + DRIVER]]
+    for sealed in malicious:
+        with pytest.raises(RoleError, match="its own processes"):
+            check_sources(Role.CLIENT, PEER, sealed)
+
+
+@pytest.mark.parametrize("role", [Role.CLIENT, Role.GATEWAY])
+def test_kinds_of_others_are_refused_whatever_is_in_them(role: Role) -> None:
+    for row in LINK_ROWS.values():
+        if role not in row.senders:
+            with pytest.raises(RoleError, match=role):
+                check_role(row, role, [1, row.kind, 0], PEER)
+
+
+@given(st.lists(st.none() | st.integers() | st.binary() | st.text(), max_size=7))
+def test_fields_of_no_shape_are_refused_and_nothing_worse(fields: list[Any]) -> None:
+    for row in LINK_ROWS.values():
+        fitting = (fields + [None] * len(row.fields))[: len(row.fields)]  # frames.unpack() counts.
+        for role in Role:
+            try:
+                look(role, row.kind, fitting)
+            except (RoleError, BreachError):
+                continue
+
+
+# -- calls of gateways -----------------------------------------------------------------------------
+
+
+def call(
+    arguments: Any, *, method: Any = "add", number: Any = 7, returns: Any = 1, actor: Any = ACTOR
+) -> list[Any]:
+    return [actor, number, method, returns, arguments]
+
+
+def sent(*rows: Any) -> list[bytes]:
+    return [frames.pack(messages.CALL, list(rows), 0)]
+
+
+FINE = encode_data((1, "a", np.arange(3)))
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        call(FINE),
+        call(FINE, method="add@group"),
+        call(FINE, method="__call__"),
+        call(FINE, method=packb(["add", "", {"name": "x", "backlog": 3, "retries": 2}])),
+        call(FINE, returns=-1),
+    ],
+)
+def test_calls_with_data_are_brought_on(row: list[Any]) -> None:
+    assert refused_calls(sent(row, row)) is None
+    assert refused_calls([memoryview(sent(row)[0])]) is None
+
+
+@pytest.mark.parametrize(
+    ("row", "why"),
+    [
+        (call(pickle.dumps((1,))), "pickled"),
+        (call(blob.to_bytes(blob.encode((np.zeros(1 << 14),)))), "pickled"),
+        (call(blob.to_bytes(blob.encode(np.zeros(1 << 14)))), "pickled"),
+        (call(b"\x05" + packb((b"", {"": [ACTOR, pickle.dumps(1)]}))), "pickled"),
+        (call(b"\x06"), "pickled"),
+        (call(b""), "pickled"),
+        (call(b"\x01\x02\x04" + FINE[3:]), "pickled"),
+        (call(FINE, method="__ray_call__"), "__ray_call__"),
+        (call(FINE, method="__ray_terminate__"), "__ray_terminate__"),
+        (call(FINE, method="__setattr__@g"), "__setattr__"),
+        (call(FINE, method=packb(["__reduce__", "", {}])), "__reduce__"),
+    ],
+)
+def test_calls_that_are_code_are_refused_with_all_that_came_with_them(
+    row: list[Any], why: str
+) -> None:
+    refused = refused_calls(sent(call(FINE, number=6, returns=2), row))
+    assert refused is not None
+    assert why in refused.reason
+    assert refused.numbers == [6, return_number(6, 1), 7]
+
+
+@pytest.mark.parametrize(
+    "payloads",
+    [
+        [],
+        [b"random"],
+        [frames.pack(messages.RUN, b"", 0, None, 1, 1, 0, 1, 0, [], [])],
+        [frames.pack(messages.START_ACTOR, [])],
+        [frames.pack(messages.RESULTS, 1, 0, 1, False, 0, payloads=1), b"x"],
+        [frames.pack(messages.CALL, [call(FINE)], 0), b"more"],
+        [frames.pack(messages.CALL, {}, 0)],
+        [frames.pack(messages.CALL, [call(FINE)], "0")],
+        [frames.pack(messages.CONSUMED, "a", 1)],
+        sent([]),
+        sent(call(FINE, number="1")),
+        sent(call(FINE, number=1 << 60)),
+        sent(call(FINE, returns=1 << 40)),
+        sent(call(FINE, actor=b"short")),
+        sent(call("text")),
+        sent(call(FINE, method=None)),
+        sent(call(FINE, method=b"\xc1")),
+        sent(call(FINE, method=packb(["add", "", {"retry": pickle.dumps((OSError,))}]))),
+        sent(call(FINE, method=packb([1, "", {}]))),
+    ],
+    ids=repr,
+)
+def test_what_no_driver_of_a_gateway_sends_is_a_lie(payloads: list[bytes]) -> None:
+    with pytest.raises(RemoteProtocolError):
+        refused_calls(payloads)
+
+
+def test_a_gateway_may_say_how_far_it_has_read() -> None:
+    assert refused_calls([frames.pack(messages.CONSUMED, 5, 2)]) is None

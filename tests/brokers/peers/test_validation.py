@@ -1,0 +1,341 @@
+"""What a node may say to another: every field of every message, and of whom it may speak.
+
+What    A check for each field; honest messages of all kinds, each field of which is replaced by
+        what it can't be, and each id by that of somebody else; anything at all never raises
+        another error.
+Never   opens a socket.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from zray.brokers.peers.validation import BreachError, check_link_message
+from zray.protocol import frames, messages, outcome, peer_messages
+from zray.protocol.peer_messages import AS_CLIENT, AS_HOME, LINK_MESSAGES, LINK_ROWS
+
+OURS, THEIRS, OTHER = (bytes([each]) * 4 + bytes(4) for each in (1, 2, 3))
+FIELDS = {kind: tuple(row.fields) for kind, row in LINK_ROWS.items()}
+
+
+def _process(node: bytes) -> bytes:
+    return node[:4] + b"\0\0\0\7"
+
+
+def _object(node: bytes) -> bytes:
+    return _process(node) + bytes(8)
+
+
+def _job(node: bytes) -> str:
+    return _process(node).hex()
+
+
+LOAD = [THEIRS, 1, 1, {"CPU": 10_000}, {}, {"zone": "a"}, 0, 0, 0, 0, "ALIVE"]
+GREETING = {
+    "node": THEIRS,
+    "address": "tcp://127.0.0.1:7",
+    "to": "tcp://[::1]:8",
+    "answers": "",
+    "gcs": [3, "tcp://10.0.0.2:1", ["tcp://10.0.0.2:1", "tcp://10.0.0.3:1"]],
+    "role": "node",
+    "incarnation": 1,
+    "losses": [],
+    "bulk": ["tcp://example.org:9", b"name"],
+    "total": {"CPU": 10_000},
+    "load": LOAD,
+    "directory": "/tmp/n",
+    "hostname": "there",
+    "labels": {"zone": "a"},
+    "members": [[OTHER, "tcp://10.0.0.1:1"]],
+}
+ACTOR = {
+    "name": None,
+    "namespace": None,
+    "class": "Class",
+    "restarts": -1,
+    "detached": True,
+    "isolation": "process",
+    "env": {"A": "b"},
+    "placement": {},
+    "resources": {},
+}
+HONEST: dict[int, list[Any]] = {
+    peer_messages.LINK_HELLO: [GREETING],
+    peer_messages.OFFER: [LOAD],
+    peer_messages.RELAY: [],
+    peer_messages.BORROW: [1, {"CPU": 1}, {}, [["A", "b"]], False, True, False],
+    peer_messages.LENT: [1, _process(THEIRS), 77, ["0"], LOAD],
+    peer_messages.GIVE_BACK: [_process(OURS), False],
+    peer_messages.WANTED_BACK: [_process(THEIRS), True],
+    peer_messages.TO_WORKER: [_process(OURS)],
+    peer_messages.TELL_WORKER: [_process(OURS), b"packed"],
+    peer_messages.END_WORKER: [_process(OURS)],
+    peer_messages.FROM_WORKER: [_process(THEIRS), b"packed"],
+    peer_messages.WORKER_DIED: [
+        _process(THEIRS),
+        "it was killed",
+        {_object(OURS): {_process(OTHER): 7}},
+        True,
+    ],
+    peer_messages.SUSPECTED: [_process(OURS)],
+    peer_messages.STOPPED: [_process(THEIRS)],
+    peer_messages.JOURNAL_OVER: [_object(THEIRS)],
+    peer_messages.ACTOR_KEPT: [
+        *(_object(THEIRS), _process(THEIRS), bytes(16), ACTOR, b"arguments", 1, -1),
+        *([_process(OURS), 77], OTHER),
+        {"job": _job(THEIRS), "cwd": None, "path": []},
+    ],
+    peer_messages.ACTOR_OVER: [_object(THEIRS)],
+    peer_messages.ADOPT: [THEIRS, [_process(OURS)]],
+    peer_messages.JOURNAL_PART: [_object(OURS), 1, True, 4096, 7, 8],
+    peer_messages.JOURNAL_GIVEN: [_object(THEIRS), 1, False, 4096, 7, 8],
+    peer_messages.JOURNAL_HAS: [_object(THEIRS), 1, 5000, 7, 8],
+    peer_messages.JOURNAL_REFUSED: [_object(THEIRS), "No space left on device"],
+    peer_messages.JOB_ENDED: [_job(THEIRS)],
+    peer_messages.OUTPUT: [_job(OURS), [["worker 7", False, "text"]]],
+    peer_messages.CODE_WANTED: [bytes(16), _job(OURS)],
+    peer_messages.OWNED_JOB: [bytes(16), {"job": _job(THEIRS), "cwd": None, "path": []}],
+    peer_messages.CODE: [bytes(16), b"code", {"job": _job(THEIRS), "cwd": None, "path": []}],
+    peer_messages.STORED_AT: [_object(OURS), -1, _process(OURS)],
+    peer_messages.LOCATE_FOREIGN: [[_object(OURS)], 0],
+    peer_messages.FOUND: [[[_object(THEIRS), b"\x80", -1, [OTHER]]]],
+    peer_messages.VALUE: [_object(OURS)],
+    peer_messages.HOLDS_COUNTED: [3],
+    peer_messages.COPY_GONE: [[_object(OURS)]],
+    peer_messages.ROSTER: [{"keys": []}],
+    peer_messages.LINEAGE: [1, _job(OTHER), [0, 3]],
+    peer_messages.LINEAGE_KEPT: [_job(OTHER), 3],
+    peer_messages.LINEAGE_ENDED: [1, _job(OTHER)],
+    peer_messages.HOST_RENEW: [1.5],
+    peer_messages.HOST_RENEWED: [1.5, 3],
+    peer_messages.HOSTS_ENDED: [],
+    peer_messages.ACTOR_ASKED: [1, _object(OURS)],
+    peer_messages.ACTOR_SAID: [1, 1, ""],
+    peer_messages.TAKE_OVER: [[[_object(OURS), [_object(OTHER)]]]],
+    peer_messages.ENTRUST: [[[_object(THEIRS), [_object(OTHER)], None]], True],
+    peer_messages.ENTRUSTED: [[_object(OURS)]],
+    peer_messages.INHERITS: [[OTHER]],
+    peer_messages.HOLDINGS: [[OTHER], [[_object(OTHER), True, -1, b"\x80"]], True],
+    peer_messages.INHERITED: [[OTHER]],
+    peer_messages.DRAIN: [30, False],
+    peer_messages.LEAVING: [["an actor"]],
+    peer_messages.GROUP_ASK: ["PREPARE", bytes(16), 1, [[0, {"CPU": 1}]]],
+    peer_messages.GROUP_SAID: ["PREPARED", bytes(16), 1, True],
+    peer_messages.GROUP_GONE: [bytes(16), "it was removed"],
+    peer_messages.GCS_CALL: [0, 10],
+    peer_messages.GCS_ANSWER: [0, 10],
+    peer_messages.GCS_VOTER: ["tcp://10.0.0.2:1", 0, 10],
+    peer_messages.GCS_KEEP: [True],
+    peer_messages.GCS_AT: [3, "tcp://10.0.0.2:1", ["tcp://10.0.0.2:1"]],
+    peer_messages.QUERY: [1, "tasks", {"limit": 3}],
+    peer_messages.QUERY_ROWS: [1, [["row"]], False, None, 1.5, 2],
+    peer_messages.QUERY_NEXT: [1],
+    messages.HOLD: [[_object(OURS)], False],
+    messages.RELEASE: [[[_object(OURS), 1], [_object(THEIRS), 1]], []],
+    messages.WATCH_ACTOR: [_object(OURS)],
+    messages.KILL_ACTOR: [_object(OURS), True],
+    messages.ACTOR_STATE: [
+        [[_object(THEIRS), "ALIVE", _process(OTHER), None, 1, None, {_process(OURS): 7}]]
+    ],
+    messages.PROCESS_DIED: [_process(OTHER), "it was killed"],
+}
+SPEAKS_FOR_ALL = {
+    peer_messages.BORROW,  # Of its own number.
+    peer_messages.OWNED_JOB,  # The driver and the owner may be of any node.
+    peer_messages.HOLDS_COUNTED,
+    peer_messages.ROSTER,  # Who may is told by its key.
+    peer_messages.RELAY,  # The envelopes say it, and brokers/peers/relay.py reads them.
+    peer_messages.HOST_RENEW,
+    peer_messages.HOST_RENEWED,
+    peer_messages.HOSTS_ENDED,
+    peer_messages.ACTOR_SAID,  # The number of a question to the sender.
+    peer_messages.INHERITS,  # The GCS says who has whose books.
+    peer_messages.ENTRUST,  # Perhaps a dead one's: what it asks for is to keep something.
+    peer_messages.JOURNAL_PART,  # journals.py knows whose actor lives where.
+    peer_messages.HOLDINGS,  # Of objects of the dead nodes that it names.
+    peer_messages.INHERITED,
+    peer_messages.DRAIN,
+    peer_messages.LEAVING,
+    peer_messages.GROUP_ASK,
+    peer_messages.GROUP_SAID,
+    peer_messages.GROUP_GONE,
+    peer_messages.GCS_CALL,
+    peer_messages.GCS_ANSWER,
+    peer_messages.GCS_VOTER,
+    peer_messages.GCS_AT,  # The term says which word counts.
+    peer_messages.LINEAGE,  # Of jobs of anybody that were submitted there.
+    peer_messages.LINEAGE_KEPT,
+    peer_messages.LINEAGE_ENDED,
+    peer_messages.ACTOR_KEPT,  # Of its own, and of those that it has taken on.
+    peer_messages.ACTOR_OVER,
+    peer_messages.QUERY,
+    peer_messages.QUERY_ROWS,
+    peer_messages.QUERY_NEXT,
+    messages.PROCESS_DIED,  # A borrower knows of the death of another node's worker.
+}
+
+
+WITH_PAYLOADS = (
+    peer_messages.RELAY,
+    peer_messages.TO_WORKER,
+    peer_messages.GCS_CALL,
+    peer_messages.GCS_ANSWER,
+    peer_messages.GCS_VOTER,
+)
+WITH_TWO = (peer_messages.JOURNAL_PART, peer_messages.JOURNAL_GIVEN)
+ANYTHING_GOES = [
+    ("stamp", 1.5),
+    ("lease_s", 1.5),
+    ("timeout_s", 1.5),
+    ("arguments", {"a": b""}),
+    ("rows", [[]]),
+    ("error", "no such thing"),
+    ("received_at", 1.5),
+    ("sent_at", 1.5),
+]
+
+
+def payloads_of(kind: int) -> int:
+    """Return how many payloads a message of a kind has here."""
+    return 2 if kind in WITH_TWO else int(kind in WITH_PAYLOADS)
+
+
+def _check(kind: int, fields: list[Any], payloads: int | None = None) -> None:
+    """Check a message as it comes: packed by its sender, unpacked here."""
+    count = payloads_of(kind) if payloads is None else payloads
+    message = frames.unpack(frames.pack(kind, *fields, payloads=count))
+    check_link_message(message, count, THEIRS, OURS)
+
+
+def test_every_field_of_every_message_of_links_has_a_check() -> None:
+    kinds = {row.kind for row in LINK_MESSAGES} | set(AS_CLIENT) | set(AS_HOME)
+    assert set(LINK_ROWS) == kinds == set(HONEST)
+    of_processes = {row.kind: tuple(row.fields) for row in messages.MESSAGES}
+    for kind in (*AS_CLIENT, *AS_HOME):
+        assert FIELDS[kind] == of_processes[kind], "it has one form for processes and nodes"
+
+
+@pytest.mark.parametrize("kind", HONEST)
+def test_what_an_honest_node_says_is_taken(kind: int) -> None:
+    _check(kind, HONEST[kind])
+
+
+@pytest.mark.parametrize("kind", HONEST)
+def test_no_field_takes_what_it_can_not_be(kind: int) -> None:
+    for at, name in enumerate(FIELDS[kind]):
+        if kind == peer_messages.ROSTER:
+            continue  # zray/net/acl.py reads it.
+        wrong = [1.5, b"x", "no such thing", -2, 1 << 63, [[]], {"a": b""}, {1: 2}]
+        for value in wrong:
+            fields = list(HONEST[kind])
+            if (
+                (type(value) is type(fields[at]) and type(value) in (str, bytes))
+                or (kind in (peer_messages.BORROW, peer_messages.LENT) and fields[at] in ([], {}))
+                or (name, value) in ANYTHING_GOES
+            ):
+                continue  # Any text, any bytes, rows of anything.
+            fields[at] = value
+            with pytest.raises(BreachError, match=f"field '{name}'|not its own"):
+                _check(kind, fields)
+
+
+@pytest.mark.parametrize("kind", sorted(set(HONEST) - {peer_messages.LINEAGE}))
+def test_payloads_are_what_the_kind_has(kind: int) -> None:
+    count = (
+        2 if kind in (peer_messages.FOUND, peer_messages.VALUE) else 1 - payloads_of(kind)
+    )  # One value, or none.
+    with pytest.raises(BreachError, match="payloads"):
+        _check(kind, HONEST[kind], count)
+
+
+@pytest.mark.parametrize("name", GREETING)
+def test_a_greeting_lacks_nothing_and_says_nothing_absurd(name: str) -> None:
+    lacking = {key: value for key, value in GREETING.items() if key != name}
+    with pytest.raises(BreachError):
+        _check(peer_messages.LINK_HELLO, [lacking])
+    for value in (1.5, b"x", [["x"]], {1: 1}):
+        with pytest.raises(BreachError):
+            _check(peer_messages.LINK_HELLO, [GREETING | {name: value}])
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["", "tcp://", "ipc:///tmp/x", "tcp://a;tcp://b:1", "tcp://a:b", "tcp://*:1", "x" * 999],
+)
+def test_what_is_no_address_is_not_dialled(address: str) -> None:
+    for greeting in (
+        GREETING | {"address": address},
+        GREETING | {"bulk": [address, b"name"]},
+        GREETING | {"members": [[OTHER, address]]},
+    ):
+        with pytest.raises(BreachError):
+            _check(peer_messages.LINK_HELLO, [greeting])
+
+
+def replaced(value: Any, old: bytes, new: bytes) -> Any:
+    """Put ids of another node in the place of those of one, wherever they are."""
+    match value:
+        case bytes():
+            return new[:4] + value[4:] if value[:4] == old[:4] else value
+        case str():
+            return value.replace(old[:4].hex(), new[:4].hex())
+        case list():
+            return [replaced(each, old, new) for each in value]
+        case dict():
+            return {key: replaced(each, old, new) for key, each in value.items()}
+        case _:
+            return value
+
+
+@pytest.mark.parametrize("kind", sorted(set(HONEST) - SPEAKS_FOR_ALL))
+def test_a_node_speaks_for_itself_and_to_whom_it_speaks(kind: int) -> None:
+    for node in (THEIRS, OURS):
+        fields = replaced(HONEST[kind], node, OTHER)
+        if fields == HONEST[kind] or (kind == peer_messages.STORED_AT and node == THEIRS):
+            continue
+        with pytest.raises(BreachError, match="not its own"):
+            _check(kind, fields)
+
+
+def test_nobody_tells_us_what_lies_in_our_own_memory() -> None:
+    stored = outcome.stored(0, 100)
+    for found in (stored, outcome.holding([], stored), outcome.holding([], b""), b"\x04junk"):
+        row = [_object(THEIRS), found, -1, []]
+        with pytest.raises(BreachError):
+            _check(peer_messages.FOUND, [[row]])
+    _check(peer_messages.FOUND, [[[_object(THEIRS), outcome.holding([], b"\x80"), -1, []]]])
+
+
+@pytest.mark.parametrize(("kind", "name"), [(messages.STOP, "STOP"), (9999, "9999")])
+def test_a_kind_of_processes_or_of_nobody_is_none_of_nodes(kind: int, name: str) -> None:
+    with pytest.raises(BreachError, match=f"{name} is not for a node"):
+        check_link_message([1, kind, 0, "now"], 0, THEIRS, OURS)
+
+
+_values = st.recursive(
+    st.none()
+    | st.booleans()
+    | st.integers(-(1 << 63), (1 << 64) - 1)
+    | st.floats(allow_nan=False)
+    | st.text(max_size=20)
+    | st.binary(max_size=20)
+    | st.sampled_from([OURS, THEIRS, OTHER, _object(OURS), _object(THEIRS), _job(THEIRS)]),
+    lambda inner: (
+        st.lists(inner, max_size=4)
+        | st.dictionaries(st.text(max_size=8) | st.integers(0, 9), inner, max_size=4)
+    ),
+    max_leaves=12,
+)
+
+
+@given(kind=st.sampled_from(sorted(HONEST)), data=st.data())
+def test_whatever_comes_is_fit_or_a_breach(kind: int, data: st.DataObject) -> None:
+    fields = [data.draw(_values | st.just(honest)) for honest in HONEST[kind]]
+    try:
+        check_link_message([1, kind, 0, *fields], data.draw(st.integers(0, 2)), THEIRS, OURS)
+    except BreachError:
+        return

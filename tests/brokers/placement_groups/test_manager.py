@@ -1,0 +1,343 @@
+"""Placement groups of a node that is alone, from what a program asks to what is reserved.
+
+What    The real PlacementGroups with its machines, scheduler and resources; answers and lines for
+        people are lists, time is a number. Several nodes are tests/sim's.
+Never   starts a process.
+"""
+
+from __future__ import annotations
+
+import itertools
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest.mock import Mock
+
+import pytest
+
+from zray.brokers.actor_manager.manager import Dispatcher
+from zray.brokers.placement_groups import coordinator, strategies
+from zray.brokers.placement_groups.coordinator import GroupRecord, Seat
+from zray.brokers.placement_groups.manager import PlacementGroups
+from zray.brokers.placement_groups.store import OwnStore
+from zray.brokers.placement_groups.table import (
+    RECORD,
+    TERM,
+    GroupSpec,
+    Term,
+    pack_record,
+    spec_key,
+    unpack_spec,
+)
+from zray.brokers.placement_groups.transactions import TABLE
+from zray.brokers.processes.registry import Processes
+from zray.brokers.resources.bundles import Accounts
+from zray.brokers.resources.node_selection import Request, Where
+from zray.brokers.scheduling.scheduler import Scheduler
+from zray.brokers.scheduling.types import Claim, Run
+from zray.errors import ClusterError
+from zray.protocol import peer_messages
+from zray.protocol.ids import GROUP_ID_BYTES, node_id, process_id
+from zray.protocol.packing import packb
+from zray.protocol.roles import Role
+
+OWN = node_id(b"ours")
+DRIVER = process_id(OWN, b"prog")
+ONE = 10_000
+
+
+class World:
+    """One node with two CPUs and a driver."""
+
+    def __init__(self) -> None:
+        self.accounts = Accounts({"CPU": 2 * ONE})
+        self.loop: Any = SimpleNamespace(now=0.0)
+        self.processes = Processes()
+        unused: Any = None
+        self.driver = self.processes.join(DRIVER, "driver", 1, unused, {})
+        self.processes.driver_joined(self.driver)
+        self.answers: list[tuple[Any, Exception | None]] = []
+        self.shown: list[str] = []
+        self.watched: set[str] = set()
+        numbers = itertools.count(1)
+        post: Any = SimpleNamespace(answer=self._answer)
+        printed: Any = SimpleNamespace(show=self._show)
+        self.scheduler = Scheduler(self.accounts, pool_size=1, node=OWN)
+        self.dispatcher = Dispatcher(shared_hosts=1)
+        self.groups = PlacementGroups(
+            OWN,
+            self.accounts,
+            loop=self.loop,
+            post=post,
+            processes=self.processes,
+            scheduler=self.scheduler,
+            dispatcher=self.dispatcher,
+            printed=printed,
+            job_of=lambda process: process.identity.hex(),
+            owner_of=lambda process, creator: (creator or process.identity).hex(),
+            watch_owner=self.watched.add,
+            random_bytes=lambda count: next(numbers).to_bytes(count),
+        )
+
+    def _answer(self, _process: Any, value: Any, error: Exception | None) -> None:
+        self.answers.append((value, error))
+
+    def _show(self, _job: str, lines: list[tuple[str, bool, str]], *, option: str) -> None:
+        self.shown += [text for _who, _is_error, text in lines if option == "errors"]
+
+    def ask(self, op: str, *fields: Any) -> Any:
+        self.groups.ask(self.driver, op, list(fields))
+        value, error = self.answers.pop()
+        if error is not None:
+            raise error
+        return value
+
+    def create(self, cpus: int, count: int = 1) -> bytes:
+        bundles = [[{"CPU": cpus * ONE}, {}]] * count
+        group = self.ask("create", "", "", "PACK", bundles, False)
+        assert len(group) == GROUP_ID_BYTES
+        return bytes(group)
+
+    def passes(self, seconds: float) -> None:
+        until = self.loop.now + seconds
+        while self.loop.now < until:
+            self.loop.now += 0.05
+            self.groups.serve()
+
+    def state_of(self, group: bytes) -> str:
+        rows = {row["group"]: row["state"] for row in self.groups.rows()}
+        return str(rows.get(group.hex(), "gone"))
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def test_a_group_is_reserved_and_given_back_when_it_is_removed(world: World) -> None:
+    group = world.create(1)
+    world.passes(1.0)
+    assert world.state_of(group) == "CREATED"
+    assert world.accounts.available["CPU"] == ONE
+    world.ask("remove", group)
+    world.passes(1.0)
+    assert world.state_of(group) == "gone"
+    assert world.accounts.available["CPU"] == 2 * ONE
+
+
+def test_a_group_ends_with_its_driver(world: World) -> None:
+    group = world.create(1)
+    world.passes(1.0)
+    world.processes.leave(DRIVER)
+    world.groups.rouse()
+    assert world.groups.due_s == 0.0
+    world.passes(1.0)
+    assert world.state_of(group) == "gone"
+    assert world.accounts.available["CPU"] == 2 * ONE
+
+
+def test_a_driver_is_told_once_that_no_node_can_hold_its_group(world: World) -> None:
+    group = world.create(3)
+    world.passes(5.0)
+    assert world.state_of(group) == "PENDING"
+    (line,) = world.shown
+    assert group.hex() in line
+
+
+def test_a_group_that_an_actor_owns_outlives_the_driver_and_ends_with_the_actor(
+    world: World,
+) -> None:
+    actor = DRIVER + bytes(8)
+    group = world.ask("create", "", "", "PACK", [[{"CPU": ONE}, {}]], False, actor)
+    world.processes.leave(DRIVER)
+    world.groups.owner_left(DRIVER, "its driver has ended")
+    world.passes(1.0)
+    assert world.state_of(group) == "CREATED"
+    assert world.watched == {actor.hex()}
+    world.groups.owner_left(actor, "the actor that owns it has ended")
+    world.passes(1.0)
+    assert world.state_of(group) == "gone"
+
+
+def test_a_stored_group_without_an_owner_ends_with_its_driver() -> None:
+    stored = packb([GROUP, "name", "space", "PACK", [[{"CPU": ONE}, {}]], DRIVER])
+    spec = unpack_spec(stored)
+    assert (spec.ends_with, spec.pack()) == (DRIVER, stored)
+
+
+@pytest.mark.parametrize("are_alike", [True, False])
+def test_waiting_groups_are_planned_once_and_again_only_when_resources_are_freed(
+    world: World, monkeypatch: pytest.MonkeyPatch, are_alike: bool
+) -> None:
+    plans = Mock(wraps=strategies.plan)
+    monkeypatch.setattr(strategies, "plan", plans)
+    monkeypatch.setattr(coordinator, "plan", plans)
+    groups = [world.create(2)]
+    world.passes(1.0)
+    for index in range(300):
+        bundle = {"CPU": 2 * ONE if are_alike else 2 * ONE - index}
+        groups.append(world.ask("create", "", "", "PACK", [[bundle, {}]], False))
+        world.groups.serve()
+    assert plans.call_count < 2 * len(groups)
+
+    plans.reset_mock()
+    world.passes(10.0)
+    # What remains is the search for groups that no node could hold, among the oldest few.
+    assert all(call.kwargs.get("by_total") for call in plans.call_args_list)
+    assert plans.call_count < 200
+
+    plans.reset_mock()
+    for group in groups[:5]:
+        assert world.state_of(group) == "CREATED", "groups are served in the order of creation"
+        world.ask("remove", group)
+        world.passes(0.5)
+    assert sum(not call.kwargs.get("by_total") for call in plans.call_args_list) == 5
+
+
+def test_actors_in_a_pending_group_are_left_out_of_scheduling_until_it_is_ready(
+    world: World,
+) -> None:
+    first, second = world.create(2), world.create(2)
+    world.passes(1.0)
+    claim = Claim(b"actor", {}, {}, (), where=Where(group=second))
+    world.dispatcher.by_group[second] = {claim.actor: None}
+    world.scheduler.claim(claim)
+    assert not world.scheduler.claims
+    assert world.scheduler.statistics()["pending_actors"] == 1
+    world.ask("remove", first)
+    world.passes(1.0)
+    assert list(world.scheduler.claims) == [claim]
+
+
+def test_many_groups_that_no_node_can_hold_cost_one_warning(world: World) -> None:
+    for cpus in (3, 3, 4, 3):
+        world.create(cpus)
+    world.passes(5.0)
+    (line,) = world.shown
+    assert "2 more like it" in line
+
+
+def test_a_client_with_the_lowest_id_does_not_keep_a_node_from_coordinating(world: World) -> None:
+    group = world.create(1)
+    client = SimpleNamespace(node=node_id(b"aaaa"), role=Role.CLIENT)
+    members: Any = {}
+    membership: Any = SimpleNamespace(living={client.node: client})
+    world.groups.join(members, membership)
+    world.passes(1.0)
+    assert world.state_of(group) == "CREATED"
+
+
+def test_among_others_nobody_can_ask_before_the_gcs_is_found(world: World) -> None:
+    members: Any = {}
+    membership: Any = SimpleNamespace(living={})
+    world.groups.join(members, membership)
+    with pytest.raises(ClusterError, match="has not found the GCS"):
+        world.create(1)
+
+
+# -- among others ----------------------------------------------------------------------------------
+
+OTHER, THIRD = node_id(b"them"), node_id(b"thrd")
+GROUP = bytes(GROUP_ID_BYTES)
+
+
+class Others(dict[bytes, Any]):
+    """Members and membership: who has a link, and who is alive."""
+
+    def __init__(self, *nodes: bytes) -> None:
+        super().__init__(dict.fromkeys(nodes))
+        self.living = dict.fromkeys((OWN, *nodes))
+        self.sent: list[tuple[Any, ...]] = []
+
+    def send(self, *message: Any) -> None:
+        self.sent.append(message)
+
+    def dies(self, node: bytes) -> None:
+        del self[node], self.living[node]
+
+
+@pytest.fixture
+def others(world: World) -> Others:
+    """Return two other nodes; the table is one in memory, and the second has the term."""
+    made: Any = Others(OTHER, THIRD)
+    world.groups.join(made, made)
+    world.groups.store = OwnStore(world.groups._changed)
+    _write(world, TERM, Term(7, THIRD).pack())
+    return cast(Others, made)
+
+
+def _write(world: World, key: bytes, value: bytes) -> None:
+    assert world.groups.store is not None
+    world.groups.store.transact(([], [["put", TABLE, key, value]]), lambda *_done: None)
+
+
+def _is_asked_for(world: World) -> None:
+    """The table has the group."""
+    spec = GroupSpec(GROUP, "", "", "PACK", (({"CPU": 2 * ONE}, {}),) * 2, b"")
+    _write(world, spec_key(GROUP), spec.pack())
+
+
+def _prepare(world: World, attempt: int = 7 << 32) -> None:
+    world.groups.asked(OTHER, "PREPARE", GROUP, attempt, {0: {"CPU": 2 * ONE}})
+    assert world.accounts.available["CPU"] == 0
+
+
+def test_what_is_reserved_for_a_group_that_nobody_knows_is_given_back(
+    world: World, others: Others
+) -> None:
+    """It was forgotten while this was under way, and who has the term may be dead."""
+    _prepare(world)
+    others.dies(THIRD)
+    world.passes(3.0)
+    assert world.accounts.available["CPU"] == 2 * ONE
+
+
+def test_what_is_reserved_is_given_back_when_who_has_asked_is_dead_and_has_not_decided(
+    world: World, others: Others
+) -> None:
+    _is_asked_for(world)
+    _prepare(world, attempt=9 << 32)
+    world.passes(5.0)
+    assert world.accounts.available["CPU"] == 0, "it may decide still"
+    assert (THIRD, peer_messages.GROUP_SAID, "INQUIRED", GROUP, 9 << 32, True) in others.sent
+    others.dies(OTHER)
+    world.passes(3.0)
+    assert world.accounts.available["CPU"] == 2 * ONE
+
+
+def test_what_a_dead_coordinator_has_decided_stays_reserved(world: World, others: Others) -> None:
+    _is_asked_for(world)
+    _prepare(world)
+    seats = {0: Seat(OWN, 1, 7 << 32)}
+    _write(
+        world,
+        RECORD + GROUP,
+        pack_record(GroupRecord(GROUP, "PACK", (Request({"CPU": 2 * ONE}),) * 2, seats)),
+    )
+    others.dies(OTHER)
+    world.passes(5.0)
+    assert world.accounts.available["CPU"] == 0
+    world.groups.asked(THIRD, "COMMIT", GROUP, 7 << 32, {})
+    assert others.sent[-1][2:] == ("COMMITTED", GROUP, 7 << 32, True)
+
+
+def _begun(world: World) -> int:
+    """Return how many tasks were handed out since the last look."""
+    return sum(isinstance(each, Run) for each in world.scheduler.commands.take())
+
+
+@pytest.mark.parametrize("is_told", [True, False])
+def test_a_task_that_has_waited_for_what_was_reserved_begins_when_it_is_given_back(
+    world: World, others: Others, is_told: bool
+) -> None:
+    scheduler, worker = world.scheduler, process_id(OWN, b"work")
+    scheduler.declare(DRIVER, 0, [b"f", "f", {"CPU": 2 * ONE}, 1, 3, None, 0, {}, 0])
+    scheduler.worker_forked(worker, ())
+    scheduler.worker_ready(worker)
+    _prepare(world)
+    scheduler.submit(DRIVER, [[0, 1, 1, 0, 1, 0, 3]], [b"payload"])
+    assert not _begun(world)
+    if is_told:
+        world.groups.asked(OTHER, "CANCEL", GROUP, 7 << 32, {})
+    else:
+        world.passes(3.0)
+    assert _begun(world) == 1

@@ -1,0 +1,77 @@
+"""Calls that came before what they name: their order, and who has died meanwhile.
+
+What    EarlyCalls with a rule that puts each call off once; what is handled is a list.
+Never   opens a socket.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from zray.brokers.processes.deferred_calls import EarlyCalls
+from zray.brokers.processes.registry import Process
+from zray.protocol.ids import node_id, process_id
+
+OWN = node_id(b"ours")
+NO_STREAM: Any = None
+
+
+def process(name: bytes) -> Process:
+    return Process(process_id(OWN, name), "driver", 1, NO_STREAM, {})
+
+
+ONE, OTHER = process(b"one "), process(b"oth ")
+
+
+class World:
+    """A node that obeys no call at its first sight."""
+
+    def __init__(self) -> None:
+        self.early = EarlyCalls(self.handle)
+        self.obeyed: list[tuple[Process, bytes]] = []
+        self.dead: list[Process] = []
+
+    def handle(self, process: Process, packed: bytes) -> None:
+        if not self.early.put_off(process, packed):
+            assert process not in self.dead, "a call of somebody who is gone"
+            self.obeyed.append((process, packed))
+
+    def dies(self, process: Process) -> None:
+        self.early.hear_out(process)
+        self.dead.append(process)
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def test_a_call_waits_for_one_more_look_at_the_streams(world: World) -> None:
+    world.handle(ONE, b"1")
+    world.early.look_again(lambda: world.handle(OTHER, b"2"))
+    assert world.obeyed == [(ONE, b"1")], "what came with that look waits for the next one"
+    world.early.look_again(lambda: None)
+    assert world.obeyed == [(ONE, b"1"), (OTHER, b"2")]
+    assert not world.early.waiting
+
+
+def test_the_last_calls_of_a_process_are_obeyed_before_its_death_is_told(world: World) -> None:
+    world.handle(ONE, b"1")
+    world.handle(OTHER, b"2")
+    world.handle(ONE, b"3")
+    world.dies(ONE)
+    assert world.obeyed == [(ONE, b"1"), (ONE, b"3")]
+    world.early.look_again(lambda: None)
+    assert world.obeyed == [(ONE, b"1"), (ONE, b"3"), (OTHER, b"2")]
+
+
+def test_a_death_that_the_second_look_shows_comes_behind_what_was_put_off(world: World) -> None:
+    def read() -> None:
+        world.handle(ONE, b"2")  # Its last word, on the same stream.
+        world.dies(ONE)
+
+    world.handle(ONE, b"1")
+    world.early.look_again(read)
+    assert world.obeyed == [(ONE, b"1"), (ONE, b"2")]

@@ -1,0 +1,71 @@
+"""How programs have ended, when nobody but the kernel can say.
+
+What    Exits with real processes, whose parent asks for their status at once, or never.
+"""
+
+from __future__ import annotations
+
+import select
+import subprocess
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from tests.kernel import TELLS_EXIT_STATUS
+from zray.brokers.processes.exit_status import Exits
+from zray.brokers.processes.loop import Loop
+from zray.net.wakeup_fd import Wake
+
+DRIVER = b"driver.."
+
+
+@pytest.fixture
+def loop() -> Iterator[Loop]:
+    wake = Wake()
+    made = Loop(select.epoll(), wake, time.monotonic())
+    yield made
+    made.close()
+    wake.close()
+
+
+def ends(loop: Loop, status: int, *, is_reaped: bool) -> list[bool]:
+    """Return what is said of a process that ends with this status."""
+    exits, told = Exits(loop), list[bool]()
+    with subprocess.Popen(
+        ["sh", "-c", f"read line; exit {status}"], stdin=subprocess.PIPE
+    ) as child:
+        exits.ends(DRIVER, child.pid)
+        exits.left(DRIVER, told.append)
+        assert not loop.poll(0)
+        assert child.stdin is not None
+        child.stdin.close()
+        if is_reaped:
+            child.wait()
+        loop.call_back(loop.poll(10))
+    return told
+
+
+@pytest.mark.parametrize("is_reaped", [True, False])
+@pytest.mark.parametrize("status", [0, 3])
+def test_the_status_of_a_program_says_whether_it_has_failed(
+    loop: Loop, status: int, is_reaped: bool
+) -> None:
+    is_known = TELLS_EXIT_STATUS or not is_reaped
+    assert ends(loop, status, is_reaped=is_reaped) == [is_known and status != 0]
+
+
+def test_what_lives_when_the_node_ends_has_not_failed(loop: Loop) -> None:
+    exits, told = Exits(loop), list[bool]()
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        exits.ends(DRIVER, child.pid)
+        exits.left(DRIVER, told.append)
+        exits.close()
+        child.kill()
+    assert told == [False]
+
+
+def test_a_driver_that_could_not_be_watched_has_not_failed(loop: Loop) -> None:
+    exits, told = Exits(loop), list[bool]()
+    exits.left(DRIVER, told.append)
+    assert told == [False]

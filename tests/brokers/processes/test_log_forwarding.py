@@ -1,0 +1,87 @@
+"""What workers print, on its way to a driver that does not read.
+
+What    The lines beyond what its lifeline may owe are counted, and it is told how many there were.
+Never   opens a socket.
+"""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+from zray.brokers.processes.log_forwarding import PrintedLines
+from zray.brokers.processes.repeated_lines import RepeatedLines
+from zray.brokers.processes.sender import Post
+from zray.protocol import messages
+from zray.protocol.ids import guest_id, node_id
+from zray.protocol.limits import LIFELINE_BACKLOG_BYTES_MAX, OUTPUT_BACKLOG_BYTES_MAX
+from zray.protocol.log_lines import MARK
+
+NODE = node_id(b"node")
+DRIVER = guest_id(NODE, b"dddd")
+LINE = ("f 7", False, "printed")
+
+
+def _driver(unread_bytes: int) -> Any:
+    lifeline = SimpleNamespace(outbound_bytes=unread_bytes, queue=lambda _packed: None)
+    return SimpleNamespace(identity=DRIVER, details={}, lifeline=lifeline, dropped_lines=0)
+
+
+def test_lines_for_a_driver_that_does_not_read_are_bounded_and_counted() -> None:
+    told: list[Any] = []
+    post = SimpleNamespace(tell=lambda *said: told.append(said))
+    driver = _driver(OUTPUT_BACKLOG_BYTES_MAX + 1)
+    printed = PrintedLines(
+        NODE, cast(Post, post), {DRIVER: driver}, job_of=lambda _worker: "", log=None
+    )
+    for each in "abc":
+        printed.show(DRIVER.hex(), [(LINE[0], False, each), LINE])
+    assert told == []
+    driver.lifeline.outbound_bytes = 0
+    last = (LINE[0], False, "last")
+    printed.show(DRIVER.hex(), [last])
+    ((process, kind, lines),) = told
+    assert (process, kind, lines[1:]) == (DRIVER, messages.LOG, [last])
+    assert lines[0][2].startswith("6 lines were dropped")
+
+
+def test_a_thousand_equal_lines_are_one_and_a_count() -> None:
+    told: list[Any] = []
+    post = SimpleNamespace(tell=lambda *said: told.extend(said[2]))
+    drivers = {DRIVER: _driver(0)}
+    printed = PrintedLines(NODE, cast(Post, post), drivers, job_of=lambda _worker: "", log=None)
+    for pid in range(500):
+        printed.show(DRIVER.hex(), [("f 7", False, "same"), (f"f {pid}", False, "same")])
+    assert told == [("f 7", False, "same")]
+    printed.count()
+    assert told[1:] == [("f 499", False, "same [999 times more]")]
+    printed.count()
+    printed.show(DRIVER.hex(), [("f 7", False, "same"), ("f 7", True, "same"), ("g 7", True, "")])
+    printed.show(DRIVER.hex(), [("g 7", True, "")])
+    assert told[2:] == [
+        *(("f 7", False, "same"), ("f 7", True, "same"), ("g 7", True, ""), ("g 7", True, "")),
+    ]
+    drivers.clear()
+    printed.count()
+    assert len(told) == 6
+
+
+def test_what_is_repeated_is_not_said_to_who_does_not_read() -> None:
+    queued: list[bytes] = []
+    driver = _driver(LIFELINE_BACKLOG_BYTES_MAX + 1)
+    driver.lifeline.queue = queued.append
+    processes: Any = SimpleNamespace(by_id={DRIVER: driver})
+    nothing: Any = None
+    post = Post(NODE, nothing, nothing, processes, read_lifeline=nothing, read_calls=nothing)
+    post.remind(DRIVER, messages.RECLAIM_STORE)
+    assert queued == []
+    driver.lifeline.outbound_bytes = 0
+    post.remind(DRIVER, messages.RECLAIM_STORE)
+    assert len(queued) == 1
+
+
+def test_equal_states_of_a_progress_bar_are_not_counted() -> None:
+    state = ("f 7", False, MARK + "{}")
+    lines = RepeatedLines()
+    assert lines.fold([state, state, state]) == [state, state, state]
+    assert lines.counted() == []

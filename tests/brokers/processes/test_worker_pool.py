@@ -1,0 +1,58 @@
+"""How a node kills a worker, and how it describes the exit status."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import subprocess
+
+import pytest
+
+from zray.brokers.processes.worker_pool import NoZygote, Workers, describe_exit
+from zray.net.unix_stream import Channel
+from zray.protocol import frames, messages
+
+
+@pytest.mark.parametrize("number", range(1, signal.SIGRTMAX + 1))
+def test_every_signal_has_a_name(number: int) -> None:
+    assert "SIG" in describe_exit(number)
+
+
+def test_a_real_time_signal_is_told_by_number_and_name() -> None:
+    assert describe_exit(signal.SIGRTMIN + 6) == (
+        f"it was killed by signal {signal.SIGRTMIN + 6} (SIGRTMIN+6)"
+    )
+
+
+def test_who_exits_by_itself_is_quoted_unless_all_was_well() -> None:
+    assert describe_exit(3 << 8, "no such device") == (
+        'it exited with status 3, and has said last "no such device"'
+    )
+    assert describe_exit(3 << 8) == "it exited with status 3"
+    assert describe_exit(0, "done") == "it exited with status 0"
+    assert describe_exit(None, "done") == "its connection closed"
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_a_kill_before_the_zygote_reports_the_pid_is_delivered_afterwards(is_forgotten):
+    """A worker can connect and host an actor while the zygote still waits for a CPU."""
+    zygote, readers = NoZygote(), {}
+    workers = Workers(
+        zygote, node=b"node" + bytes(4), watch=readers.__setitem__, unwatch=readers.pop
+    )
+    with contextlib.ExitStack() as cleanup:
+        zygote_end = Channel(zygote._theirs)
+        cleanup.callback(zygote_end.close)
+        cleanup.callback(workers.close)
+        child = cleanup.enter_context(subprocess.Popen(["cat"], stdin=subprocess.PIPE))
+        worker = workers.fork(())
+        cleanup.callback(workers.forget, worker.process)
+
+        workers.kill(worker.process)
+        if is_forgotten:
+            workers.forget(worker.process)
+        zygote_end.send(frames.pack(messages.FORKED, worker.process, child.pid))
+        readers[workers.channel.fileno()]()
+
+        assert child.wait(5) == -signal.SIGKILL
+        assert worker.killed

@@ -1,0 +1,208 @@
+"""Workers and jobs: one worker serves one job, and jobs take turns.
+
+What    Which idle worker a job gets, what becomes of them when it ends, fairness between queues.
+Never   starts a process: the scheduler is a machine.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Any
+
+from zray.brokers.processes.jobs import JOB_VARIABLE
+from zray.brokers.processes.outbox import Tell
+from zray.brokers.resources.node_resources import ResourceSet
+from zray.brokers.scheduling.scheduler import Scheduler
+from zray.brokers.scheduling.types import Fork, Kill, Run
+from zray.protocol import messages
+
+A, B = b"client-a", b"client-b"
+NUMBERS = count()
+
+
+def _scheduler(pool: int = 2) -> Scheduler:
+    scheduler = Scheduler(ResourceSet({"CPU": pool * 10000}, ()), pool_size=pool)
+    scheduler.start_pool()
+    _start_forked(scheduler)
+    return scheduler
+
+
+def _commands(scheduler: Scheduler, kind: type[Any]) -> list[Any]:
+    found = [command for command in scheduler.commands if type(command) is kind]
+    scheduler.commands[:] = [each for each in scheduler.commands if type(each) is not kind]
+    return found
+
+
+def _ended(scheduler: Scheduler) -> list[bytes]:
+    """Return the workers that are to end, in order or at once."""
+    told = [line.peer for line in _commands(scheduler, Tell) if line.kind == messages.EXIT]
+    return told + [kill.worker for kill in _commands(scheduler, Kill)]
+
+
+def _start_forked(scheduler: Scheduler) -> list[bytes]:
+    names = []
+    for command in _commands(scheduler, Fork):
+        for _ in range(command.count):
+            name = b"worker%d" % next(NUMBERS)
+            scheduler.worker_forked(name, command.env)
+            names.append(name)
+    for name in names:
+        scheduler.worker_ready(name)
+    scheduler.check()
+    return names
+
+
+def _submit(scheduler: Scheduler, client: bytes, first: int = 1, count: int = 1) -> None:
+    if (client, 0) not in scheduler.classes:
+        spec = [b"f", "f", {"CPU": 10000}, 1, 3, None, 64, {JOB_VARIABLE: client.hex()}, 0]
+        scheduler.declare(client, 0, spec)
+    scheduler.submit(client, [[0, first, count, 0, count, 0, 3]], [b""])
+    scheduler.check()
+
+
+def _finish(scheduler: Scheduler, run: Run, now: float = 0.0) -> None:
+    scheduler.finished(
+        run.worker,
+        [
+            [
+                run.work.task_class.client,
+                run.work.first,
+                run.low,
+                run.high,
+                5000 * (run.high - run.low),
+            ]
+        ],
+        now,
+    )
+    scheduler.check()
+
+
+def test_a_worker_that_has_served_one_job_never_serves_another() -> None:
+    scheduler = _scheduler()
+    served: dict[bytes, set[bytes]] = {A: set(), B: set()}
+    for turn in range(20):
+        client = (A, B)[turn % 2]
+        _submit(scheduler, client, first=turn + 1)
+        _start_forked(scheduler)
+        (run,) = _commands(scheduler, Run)
+        served[client].add(run.worker)
+        _finish(scheduler, run)
+    assert served[A]
+    assert served[B]
+    assert not served[A] & served[B]
+
+
+def test_a_job_that_ends_before_its_last_task_is_reported_leaves_no_shape() -> None:
+    scheduler = _scheduler()
+    _submit(scheduler, A)
+    (run,) = _commands(scheduler, Run)
+    scheduler.client_died(A)
+    scheduler.job_ended(A.hex())
+    scheduler.worker_died(run.worker, "")
+    scheduler.retire(1.0, 60.0)
+    assert not scheduler.running
+
+
+def test_fresh_workers_are_taken_before_any_is_forked() -> None:
+    scheduler = _scheduler()
+    fresh = set(scheduler.workers)
+    _submit(scheduler, A, count=2)
+    assert not _commands(scheduler, Fork)
+    assert {run.worker for run in _commands(scheduler, Run)} == fresh
+
+
+def test_the_workers_of_a_job_end_with_it_and_fresh_ones_take_their_place() -> None:
+    scheduler = _scheduler()
+    _submit(scheduler, A)
+    (run,) = _commands(scheduler, Run)
+    _finish(scheduler, run)
+    scheduler.client_died(A)
+    scheduler.job_ended(A.hex())
+    assert _ended(scheduler) == [run.worker]
+    scheduler.worker_died(run.worker, "")
+    assert [(fork.env, fork.count) for fork in scheduler.commands if type(fork) is Fork] == [
+        ((), 1)
+    ]
+    _start_forked(scheduler)
+    assert not scheduler.queues.by_shape, "the queues of a job are forgotten with it"
+
+
+def test_idle_workers_of_a_job_are_kept_up_to_the_size_of_the_pool() -> None:
+    scheduler = _scheduler()
+    for number in range(2):
+        _submit(scheduler, A, first=number + 1)
+    for run in _commands(scheduler, Run):
+        _finish(scheduler, run)
+    scheduler.retire(100.0, 5.0)
+    assert not _ended(scheduler)
+    _submit(scheduler, B)
+    _start_forked(scheduler)
+    (run,) = _commands(scheduler, Run)
+    _finish(scheduler, run, now=100.0)
+    scheduler.retire(200.0, 5.0)
+    ended = _ended(scheduler)
+    assert len(scheduler.workers) - len(ended) == 2
+
+
+def test_a_worker_that_stays_for_what_it_has_submitted_ends_with_its_job() -> None:
+    scheduler = _scheduler()
+    for number, clients in enumerate(((A, A), (B,))):
+        for client in clients:
+            _submit(scheduler, client, first=10 * number + len(scheduler.classes) + 1)
+        _start_forked(scheduler)
+        for run in _commands(scheduler, Run):
+            _finish(scheduler, run)
+    scheduler.retire(100.0, 5.0)
+    leaving = _ended(scheduler)
+    assert leaving, "none is beyond the size of the pool"
+    scheduler.client_died(A)
+    scheduler.job_ended(A.hex())
+    told = [line for line in _commands(scheduler, Tell) if line.kind == messages.EXIT]
+    assert {line.peer for line in told} >= set(leaving)
+    assert all(line.fields[0] for line in told), "they would wait for what is over"
+
+
+def test_jobs_take_turns_while_both_have_queued_work() -> None:
+    scheduler = _scheduler(pool=1)
+    for number in range(50):
+        _submit(scheduler, A, first=1 + 10 * number, count=10)
+    _submit(scheduler, B)
+    done: list[bytes] = []
+    for step in range(40):
+        _start_forked(scheduler)
+        for run in _commands(scheduler, Run):
+            done.append(run.work.task_class.client)
+            _finish(scheduler, run, now=step * 0.01)
+        if B in done:
+            break
+    assert B in done
+    assert scheduler.queues.task_count, "job A was over: nothing was shown"
+
+
+def test_a_gpu_is_given_on_when_the_process_that_had_it_has_ended() -> None:
+    """CUDA frees its memory no sooner. A worker that waits for its own tasks may stay, though."""
+    scheduler = Scheduler(ResourceSet({"CPU": 10000, "GPU": 10000}), pool_size=1)
+    spec = [b"f", "f", {"CPU": 10000, "GPU": 10000}, 1, 3, None, 64, {JOB_VARIABLE: A.hex()}, 1]
+    scheduler.declare(A, 0, spec)
+    _submit(scheduler, A, count=3)
+    for end in ("its process ends", "it stays"):
+        _start_forked(scheduler)
+        (run,) = _commands(scheduler, Run)
+        _finish(scheduler, run, now=10.0)
+        assert _ended(scheduler) == [run.worker]
+        _submit(scheduler, B, first=100 + len(end))  # which needs its CPU alone
+        _start_forked(scheduler)
+        (other,) = _commands(scheduler, Run)
+        assert other.work.task_class.client == B
+        _finish(scheduler, other, now=10.0)
+        if end == "it stays":
+            scheduler.retire(11.0, 5.0)
+            assert not _start_forked(scheduler)
+            assert not _commands(scheduler, Run)
+            scheduler.retire(12.1, 5.0)
+        else:
+            assert not _start_forked(scheduler)
+            assert not _commands(scheduler, Run)
+            scheduler.worker_died(run.worker, "")
+    _start_forked(scheduler)
+    assert len(_commands(scheduler, Run)) == 1

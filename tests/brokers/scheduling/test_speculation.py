@@ -1,0 +1,394 @@
+"""Stragglers, event by event: when a task runs a second time, and what becomes of both runs.
+
+What    Two or more runs of one task: either ends first, dies, is cancelled, waits or stands still;
+        what second runs may cost; workers that rest because they are slow.
+Never   starts a worker: tests/cluster/test_stragglers.py does.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from zray.brokers.processes.outbox import Send, Tell
+from zray.brokers.resources.node_resources import ResourceSet
+from zray.brokers.scheduling.scheduler import Scheduler
+from zray.brokers.scheduling.types import Fail, Fork, Kill, Look, Range, Run, TaskClass
+from zray.protocol import messages
+from zray.protocol.limits import SECOND_RUNS_SHARE, SLOW_WORKER_REST_S
+from zray.protocol.units import RESOURCE_UNITS
+
+ONE = 10_000
+CLIENT = b"client-1"
+TASK_S = 0.1
+BEFORE = 200
+"""Tasks that have run already: there is time for a second run, and more."""
+SLOW = 900
+
+
+def spec(*, retries: int = 3, returns: int = 1, speculate: bool = True) -> list[Any]:
+    resources = {"CPU": ONE}
+    return [b"f", "f", resources, returns, retries, None, 0, {}, 0, None, False, speculate]
+
+
+class Node:
+    """A scheduler of some CPUs with a worker for each, and what it has commanded."""
+
+    def __init__(self, cpus: int = 2, *, before: int = BEFORE) -> None:
+        self.scheduler = Scheduler(ResourceSet({"CPU": cpus * ONE}), pool_size=cpus)
+        self.now = 0.0
+        self.started = 0
+        self.forks = True
+        """Whether workers can be started."""
+        self.told: list[tuple[bytes, int, tuple[Any, ...]]] = []
+        self.runs: list[tuple[bytes, int]] = []
+        """Worker and first number, since the last look."""
+        self.others: list[Any] = []
+        self.cpu_s: dict[bytes, float] = {}
+        """What a worker has used of its CPU; it uses a whole one where nothing is said."""
+        self.scheduler.declare(CLIENT, 0, spec())
+        self.scheduler.start_pool()
+        self.look()
+        for number in range(before):
+            self.submit(number)
+            self.pass_s(TASK_S)
+            self.finish(self.runs[-1][0], number)
+        self.runs.clear()
+
+    def submit(self, first: int, count: int = 1) -> None:
+        self.scheduler.books.now = self.now
+        self.scheduler.submit(CLIENT, [[0, first, count, 0, count, 0, 3]], [b"payload"])
+        self.look()
+
+    def finish(self, worker: bytes, first: int, *, busy_s: float = TASK_S) -> None:
+        report = [CLIENT, first, 0, 1, int(busy_s * 1e6)]
+        self.scheduler.finished(worker, [report], self.now)
+        self.look()
+
+    def pass_s(self, seconds: float, *, steps: int = 1) -> None:
+        for _ in range(steps):
+            self.now += seconds / steps
+            self.scheduler.tick(self.now)
+            self.look()
+
+    def look(self) -> None:
+        scheduler = self.scheduler
+        while scheduler.commands:
+            for each in scheduler.commands.take():
+                if isinstance(each, Fork):
+                    for _ in range(each.count * self.forks):
+                        self._start()
+                elif isinstance(each, Run):
+                    self.runs.append((each.worker, each.work.first))
+                elif isinstance(each, Tell):
+                    self.told.append((each.peer, each.kind, tuple(each.fields)))
+                elif isinstance(each, Look):
+                    scheduler.times.looked(each.worker, self.cpu_s.get(each.worker, self.now))
+                else:
+                    self.others.append(each)
+            scheduler.check()
+
+    def _start(self) -> None:
+        self.started += 1
+        process = b"wk%06d" % self.started
+        self.scheduler.worker_forked(process, ())
+        self.scheduler.worker_ready(process)
+
+    def superseded(self) -> list[tuple[bytes, int]]:
+        """Return (worker, first number) of the runs that were told to stop since the last look."""
+        told, self.told = self.told, []
+        return [(peer, fields[1]) for peer, kind, fields in told if kind == messages.SUPERSEDED]
+
+    def race(self) -> tuple[bytes, bytes]:
+        """Have a straggler run twice; returns the workers of its first and its second run."""
+        self.submit(SLOW)
+        ((first, _number),) = self.runs
+        self.pass_s(4.5 * TASK_S, steps=9)
+        (_first, (second, number)) = self.runs
+        assert number == SLOW
+        assert second != first
+        self.runs.clear()
+        return first, second
+
+    def state(self, worker: bytes) -> str:
+        return self.scheduler.workers[worker].state
+
+    def count(self) -> dict[str, Any]:
+        counts: dict[str, Any] = self.scheduler.statistics()["second_runs"]
+        return counts
+
+
+# -- when ------------------------------------------------------------------------------------------
+
+
+def test_a_task_runs_twice_after_four_times_what_its_like_take() -> None:
+    node = Node()
+    node.submit(SLOW)
+    node.pass_s(3.9 * TASK_S, steps=10)
+    assert len(node.runs) == 1
+    node.pass_s(0.2 * TASK_S)
+    assert [number for _worker, number in node.runs] == [SLOW, SLOW]
+    node.pass_s(20 * TASK_S, steps=20)
+    assert len(node.runs) == 2, "never more than two at a time"
+
+
+def test_nothing_runs_twice_before_it_is_known_how_long_it_takes() -> None:
+    node = Node(before=2)
+    node.scheduler.stragglers.share_max = 1.0
+    node.submit(SLOW)
+    node.pass_s(100.0, steps=10)
+    assert len(node.runs) == 1
+
+
+def test_what_must_not_run_twice_never_does_whatever_its_caller_says() -> None:
+    assert TaskClass(CLIENT, 0, spec()).speculates
+    assert not TaskClass(CLIENT, 0, spec(retries=0)).speculates
+    assert not TaskClass(CLIENT, 0, spec(returns=-1)).speculates
+    assert not TaskClass(CLIENT, 0, spec(speculate=False)).speculates
+    assert not TaskClass(CLIENT, 0, spec()[:9]).speculates
+
+
+def test_no_task_runs_twice_while_another_one_waits_for_a_cpu() -> None:
+    node = Node()
+    for number in range(SLOW, SLOW + 3):
+        node.submit(number)
+    node.pass_s(10 * TASK_S, steps=20)
+    assert len(node.runs) == 2
+
+
+def test_a_worker_that_leaves_its_cpu_idle_gives_it_to_a_second_run() -> None:
+    """All CPUs are taken, others wait, and one of those who have a CPU does nothing with it."""
+    node = Node()
+    for number in range(SLOW, SLOW + 3):
+        node.submit(number)
+    (idle, _), (busy, _) = node.runs
+    node.cpu_s[idle] = 1.0
+    node.pass_s(4.5 * TASK_S, steps=9)
+    ((fresh, number),) = node.runs[2:]
+    assert number == SLOW, "ahead of what waits"
+    assert fresh not in (idle, busy)
+    node.finish(busy, SLOW + 1)
+    assert node.runs[3:] == [(busy, SLOW + 2)]
+
+
+def test_a_worker_that_goes_on_behind_its_straggler_has_its_cpu_again() -> None:
+    node = Node()
+    for number in range(SLOW, SLOW + 8):
+        node.submit(number)
+    (idle, _), (_busy, _) = node.runs
+    node.cpu_s[idle] = 1.0
+    node.pass_s(4.5 * TASK_S, steps=9)
+    assert len(node.runs) == 3
+    resources = node.scheduler.resources
+    assert not resources._owed
+    node.finish(idle, SLOW)
+    assert [worker for worker, _number in node.runs[3:]] == [idle]
+    assert resources._owed == {"CPU": RESOURCE_UNITS}, (
+        "three run on two CPUs, and the node knows it"
+    )
+
+
+def test_what_a_task_waits_in_get_is_no_running_time() -> None:
+    node = Node()
+    node.submit(SLOW)
+    ((worker, _),) = node.runs
+    node.pass_s(2 * TASK_S)
+    node.scheduler.blocked(worker)
+    node.pass_s(50 * TASK_S, steps=50)
+    node.scheduler.unblocked(worker)
+    node.pass_s(1.9 * TASK_S)
+    assert len(node.runs) == 1
+    node.pass_s(0.2 * TASK_S)
+    assert len(node.runs) == 2
+
+
+# -- which run counts ------------------------------------------------------------------------------
+
+
+def test_the_first_run_stops_when_the_second_has_ended_and_its_worker_rests() -> None:
+    node = Node()
+    first, second = node.race()
+    node.finish(second, SLOW)
+    assert node.superseded() == [(first, SLOW)]
+    node.finish(first, SLOW, busy_s=5.5 * TASK_S)
+    assert node.count()["ended_first"] == 1
+    for number in (SLOW + 1, SLOW + 2):
+        node.submit(number)
+    fresh = {worker for worker, _number in node.runs}
+    assert len(fresh) == 2, "another worker has taken its place"
+    assert first not in fresh
+    for worker, number in node.runs:
+        node.finish(worker, number)
+    node.now += SLOW_WORKER_REST_S
+    node.scheduler.retire(node.now, idle_s=100.0)
+    assert node.scheduler.idle[()][0].process == first, "the last that is taken"
+
+
+def test_the_second_run_stops_when_the_first_has_ended() -> None:
+    node = Node()
+    first, second = node.race()
+    node.finish(first, SLOW, busy_s=4.6 * TASK_S)
+    assert node.superseded() == [(second, SLOW)]
+    node.finish(second, SLOW, busy_s=0.1 * TASK_S)
+    assert node.count()["ended_first"] == 0
+    assert node.count()["seconds"] == pytest.approx(0.1 * TASK_S)
+    assert {node.state(first), node.state(second)} == {"IDLE"}
+    node.submit(SLOW + 1)
+    assert node.runs, "both may work"
+
+
+def test_two_runs_that_end_at_once_are_both_over() -> None:
+    node = Node()
+    first, second = node.race()
+    reports = [[CLIENT, SLOW, 0, 1, 100_000]]
+    node.scheduler.finished(first, reports, node.now)
+    node.scheduler.finished(second, reports, node.now)
+    node.look()
+    assert {node.state(first), node.state(second)} == {"IDLE"}
+    assert not node.scheduler.queues.task_count
+
+
+def test_a_second_run_that_has_not_begun_is_forgotten() -> None:
+    node = Node()
+    node.submit(SLOW)
+    node.submit(SLOW + 1)
+    (slow, _), (busy, _) = node.runs
+    node.cpu_s[slow] = 1.0
+    node.forks = False
+    node.pass_s(4.5 * TASK_S, steps=9)
+    assert node.scheduler.queues.task_count == 1
+    node.finish(slow, SLOW)
+    assert node.scheduler.queues.task_count == 0
+    assert node.superseded() == []
+    node.finish(busy, SLOW + 1)
+    assert len(node.runs) == 2
+
+
+def test_what_a_superseded_worker_gives_back_does_not_run_again() -> None:
+    node = Node()
+    first, second = node.race()
+    node.finish(first, SLOW)
+    node.scheduler.reclaimed(second, [[CLIENT, SLOW, 0, 1]])
+    node.look()
+    assert node.runs == []
+    assert node.state(second) == "IDLE"
+
+
+def test_a_caller_who_lost_the_outcome_is_not_told_that_a_superseded_run_has_it() -> None:
+    node = Node()
+    first, second = node.race()
+    node.scheduler.reconcile(CLIENT, [[SLOW, 0, 1]])
+    node.finish(second, SLOW)
+    node.scheduler.reconcile(CLIENT, [[SLOW, 0, 1]])
+    node.look()
+    answers = [each.fields for each in node.others if isinstance(each, Send)]
+    assert answers == [([],), ([[SLOW, 0, 1]],)]
+    assert node.state(first) == "RUNNING"
+
+
+def test_a_superseded_worker_that_stands_still_keeps_no_cpu_from_others() -> None:
+    node = Node()
+    first, second = node.race()
+    node.finish(second, SLOW)
+    node.submit(SLOW + 1)
+    node.submit(SLOW + 2)
+    assert len(node.runs) == 1
+    node.pass_s(0.1, steps=2)
+    assert len(node.runs) == 2
+    node.finish(first, SLOW)
+    assert node.scheduler.resources.available["CPU"] == 0
+
+
+# -- deaths and cancels ----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("who", [0, 1], ids=["first", "second"])
+def test_when_one_worker_dies_the_other_run_goes_on(who: int) -> None:
+    node = Node()
+    workers = node.race()
+    node.scheduler.worker_died(workers[who], "killed")
+    node.look()
+    assert not [each for each in node.others if isinstance(each, Fail)]
+    assert node.runs == [], "it runs already"
+    node.finish(workers[1 - who], SLOW)
+    assert node.superseded() == []
+    assert not node.scheduler.queues.task_count
+
+
+def test_when_both_workers_die_the_task_runs_again() -> None:
+    node = Node()
+    for worker in node.race():
+        node.scheduler.worker_died(worker, "killed")
+    node.look()
+    assert [number for _worker, number in node.runs] == [SLOW]
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_of_two_runs_one_says_that_it_was_cancelled(force: bool) -> None:
+    node = Node()
+    first, second = node.race()
+    assert node.scheduler.cancel(CLIENT, SLOW, 0, force=force) == (False, second)
+    node.look()
+    assert node.superseded() == [(first, SLOW)]
+    killed = [each.worker for each in node.others if isinstance(each, Kill)]
+    assert killed == [first] * force
+    node.finish(second, SLOW)
+    assert node.superseded() == []
+
+
+def test_a_cancelled_straggler_does_not_run_again() -> None:
+    node = Node()
+    node.submit(SLOW)
+    node.pass_s(2 * TASK_S)
+    node.scheduler.cancel(CLIENT, SLOW, 0)
+    node.pass_s(10 * TASK_S, steps=10)
+    assert len(node.runs) == 1
+
+
+def test_nothing_is_left_of_a_caller_that_dies() -> None:
+    node = Node()
+    workers = node.race()
+    node.scheduler.client_died(CLIENT)
+    for worker in workers:
+        node.scheduler.worker_died(worker, "killed")
+    node.look()
+    assert node.runs == []
+    assert not node.scheduler.stragglers.needs_tick
+
+
+# -- what it costs ---------------------------------------------------------------------------------
+
+
+def test_second_runs_take_a_twentieth_of_all_time_at_most() -> None:
+    """However long the tasks turn out to be."""
+    node = Node()
+    before_s = BEFORE * TASK_S
+    node.submit(SLOW)
+    for _ in range(2000):
+        node.pass_s(TASK_S)
+        stopped = node.superseded()
+        for worker, number in stopped:
+            node.finish(worker, number, busy_s=node.now - node.scheduler.workers[worker].reported)
+        counts = node.count()
+        all_s = before_s + 2 * node.now
+        assert counts["seconds"] <= SECOND_RUNS_SHARE * all_s
+    assert 2 <= counts["begun"] < 12, "each has twice as long as the one before"
+
+
+def test_a_few_tasks_give_no_time_for_a_second_run_until_one_takes_for_ever() -> None:
+    node = Node(before=4)
+    node.submit(SLOW)
+    node.pass_s(10 * TASK_S, steps=20)
+    assert len(node.runs) == 1
+    node.pass_s(10 * TASK_S, steps=20)
+    assert len(node.runs) == 2
+
+
+def test_what_is_made_again_for_its_home_runs_once() -> None:
+    node = Node()
+    task_class = node.scheduler.classes[CLIENT, 0]
+    node.scheduler.run_again(Range(task_class, SLOW, 1, 0, 1, 2, b"payload", 3))
+    node.look()
+    node.pass_s(20 * TASK_S, steps=40)
+    assert [number for _worker, number in node.runs] == [SLOW]

@@ -1,0 +1,147 @@
+"""Rows of the load table as the GCS tells them: whose count, and when."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from tests.brokers.scheduling.test_spillback import LENT, OTHER, Home, ask
+from zray.brokers.peers.membership import Membership, NodeRow
+from zray.brokers.processes.registry import Processes
+from zray.brokers.resources.load_table import ALIVE, DRAINING, LoadTable, NodeLoad
+from zray.brokers.scheduling.spillback_handlers import Loans
+from zray.brokers.scheduling.types import ALONE, LoanLost
+from zray.errors import RemoteProtocolError
+from zray.protocol.packing import packb
+from zray.protocol.roles import Role
+
+OWN, A, B = b"OWN_" + bytes(4), b"AAAA" + bytes(4), b"BBBB" + bytes(4)
+CPU = {"CPU": 40_000}
+
+
+def loans_of(members: Any, membership: Membership, scheduler: Any, loop: Any) -> Loans:
+    return Loans(
+        OWN,
+        members,
+        membership,
+        loop=loop,
+        scheduler=scheduler,
+        processes=Processes(),
+        report=pytest.fail,
+        on_host=pytest.fail,
+        on_death=pytest.fail,
+    )
+
+
+class World:
+    """What Loans sees of its node and the others when rows come."""
+
+    def __init__(self) -> None:
+        self.table = LoadTable(OWN)
+        borrowing = SimpleNamespace(table=self.table, heard=self.table.heard)
+        self.members: dict[bytes, Any] = {}
+        self.membership = Membership(OWN)
+        scheduler = SimpleNamespace(borrowing=borrowing)
+        self.loans = loans_of(self.members, self.membership, scheduler, SimpleNamespace(now=0.0))
+
+    def joins(self, node: bytes, role: Role = Role.NODE, revision: int = 1) -> None:
+        self.members[node] = SimpleNamespace(role=role)
+        if role is Role.NODE:
+            self.loans.node_joined(node, row(node, revision).fields())
+
+    def told(self, *rows: NodeLoad) -> None:
+        self.loans.published({each.node: packb(each.fields()) for each in rows})
+
+    def revisions(self) -> dict[bytes, int]:
+        return {node: each.revision for node, each in self.table.rows.items()}
+
+
+def row(node: bytes, revision: int, incarnation: int = 1) -> NodeLoad:
+    return NodeLoad(node, incarnation, revision, CPU, CPU)
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def test_what_was_stopped_for_want_of_memory_elsewhere_runs_again_alone_with_all_retries() -> None:
+    home = Home()
+    home.borrow()
+    loans = loans_of({}, Membership(OWN), home.scheduler, SimpleNamespace(now=0.0))
+    loans._on_death = lambda worker, reason, _process, **_: home.scheduler.worker_died(
+        worker, reason
+    )
+    loans.came(LENT, 77)
+    home.take()
+    loans.worker_died(LENT, "memory ran short", None, lacks_memory=True)
+    waiting = [
+        (each.low, each.retries, each.shape.care) for each in home.scheduler.queues.all_ranges()
+    ]
+    assert sorted(waiting) == [(0, 3, ALONE), (1, 3, "")]
+
+
+def test_the_borrower_hears_that_a_worker_was_stopped_for_want_of_memory() -> None:
+    home = Home()
+    ask(home)
+    home.take()
+    home.scheduler.workers[b"NODE0000"].ended_for = "memory ran short"
+    home.scheduler.worker_died(b"NODE0000", "killed")
+    assert LoanLost(OTHER, b"NODE0000", "killed", lacks_memory=True) in home.take()
+
+
+def test_newer_rows_of_members_count_and_older_ones_do_not(world: World) -> None:
+    world.joins(A)
+    world.told(row(A, 5), row(OWN, 9))
+    world.told(row(A, 4))
+    assert world.revisions() == {A: 5}
+
+
+def test_what_was_told_of_a_node_before_it_was_a_member_is_not_lost(world: World) -> None:
+    world.told(row(A, 7))
+    assert not world.table.rows
+    world.joins(A, revision=3)
+    assert world.revisions() == {A: 7}
+
+
+def test_nobody_asks_a_client_for_workers_whatever_it_says_of_itself(world: World) -> None:
+    world.joins(B, Role.CLIENT)
+    world.told(row(B, 5))
+    assert not world.table.rows
+
+
+def test_rows_of_a_dead_life_and_rows_in_another_s_name_do_not_count(world: World) -> None:
+    world.joins(A)
+    world.membership.table_changed(NodeRow(A, 1, "tcp://a:1", alive=False), 0.0)
+    world.told(row(A, 9))
+    world.loans.published({A: packb(row(B, 9, incarnation=2).fields())})
+    assert world.revisions() == {A: 1}
+    world.told(row(A, 1, incarnation=2))
+    assert world.table.rows[A].incarnation == 2
+
+
+def test_a_malformed_row_is_said_to_be_one(world: World) -> None:
+    world.joins(A)
+    with pytest.raises(RemoteProtocolError):
+        world.loans.published({A: packb([A, 1])})
+
+
+def test_a_node_that_leaves_or_stays_after_all_says_so_though_nothing_else_has_changed() -> None:
+    states = [ALIVE, ALIVE, DRAINING, DRAINING, ALIVE]
+    rows = [replace(row(OWN, 1), state=each) for each in states]
+    reports = iter(rows)
+    scheduler = SimpleNamespace(
+        resources=SimpleNamespace(offered=CPU),
+        borrowing=SimpleNamespace(report=lambda _now: next(reports)),
+    )
+    membership = Membership(OWN)
+    membership.joined(1)
+    loop = SimpleNamespace(now=0.0)
+    loans = loans_of({}, membership, scheduler, loop)
+    for each, is_news in zip(rows, (True, False, True, False, True), strict=True):
+        loop.now += 1.0
+        told = loans._changed_load(loop.now)
+        assert told == (packb(each.fields()) if is_news else None)

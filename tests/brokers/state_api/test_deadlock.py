@@ -1,0 +1,58 @@
+"""Which waits for resources end by themselves, and when the others are named."""
+
+from __future__ import annotations
+
+from zray.brokers.state_api.deadlock import PATIENCE_S, Endless, Holder, free_in_time, lacking
+
+ONE_CPU = {"CPU": 10_000}
+
+
+def task(amounts, *, waits=False):
+    return Holder(amounts, is_actor=False, waits=waits)
+
+
+def actor(amounts, *, waits=False):
+    return Holder(amounts, is_actor=True, waits=waits)
+
+
+def test_what_tasks_hold_is_free_in_time():
+    assert free_in_time({"CPU": 0}, [task(ONE_CPU), task(ONE_CPU)]) == {"CPU": 20_000}
+
+
+def test_what_actors_hold_is_not():
+    in_time = free_in_time({"CPU": 0}, [actor(ONE_CPU), task(ONE_CPU)])
+    assert in_time == ONE_CPU
+    assert lacking(ONE_CPU, in_time) == []
+    assert lacking({"CPU": 20_000}, in_time) == ["CPU"]
+
+
+def test_the_cpu_of_who_waits_is_free_already():
+    lent = {"CPU": 10_000, "licence": 0}
+    holders = [task({"CPU": 10_000, "licence": 10_000}, waits=True), task({})]
+    assert free_in_time(lent, holders) == {"CPU": 10_000, "licence": 10_000}
+
+
+def test_tasks_that_all_wait_wait_for_each_other():
+    """A parent that keeps a licence and gets a child that needs it."""
+    holders = [task({"CPU": 10_000, "licence": 10_000}, waits=True)]
+    in_time = free_in_time({"CPU": 10_000, "licence": 0}, holders)
+    assert lacking({"licence": 10_000}, in_time) == ["licence"]
+    # An actor may be what it waits for: that ends.
+    in_time = free_in_time({"CPU": 10_000, "licence": 0}, [*holders, actor({})])
+    assert lacking({"licence": 10_000}, in_time) == []
+
+
+def test_a_wait_is_named_once_and_not_at_once():
+    waits = Endless()
+    assert waits.look(0.0, ["a"]) == []
+    assert waits.look(PATIENCE_S, ["a", "b"]) == ["a"]
+    assert waits.look(2 * PATIENCE_S, ["a", "b"]) == ["b"]
+    assert waits.look(9 * PATIENCE_S, ["a", "b"]) == []
+
+
+def test_a_wait_that_ends_in_between_begins_anew():
+    waits = Endless()
+    waits.look(0.0, ["a"])
+    waits.look(PATIENCE_S / 2, [])
+    assert waits.look(PATIENCE_S, ["a"]) == []
+    assert waits.look(2 * PATIENCE_S, ["a"]) == ["a"]

@@ -1,0 +1,39 @@
+"""What a node says of a process that waits for the tables that all nodes share."""
+
+from __future__ import annotations
+
+import re
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from zray.brokers.state_api.explain import explain
+
+DRIVER = b"nodedriv"
+
+
+@pytest.mark.parametrize(
+    ("trouble", "unanswered", "said"),
+    [
+        ("of 3 nodes that have them 2 are away", 1, "pid 7 runs; what this node asks of .* away$"),
+        ("of 3 nodes that have them 2 are away", 0, "pid 7 runs$"),
+        ("", 1, "pid 7 runs$"),
+    ],
+)
+def test_a_driver_s_why_names_who_is_away_while_a_write_waits(
+    trouble: str, unanswered: int, said: str
+) -> None:
+    session = SimpleNamespace(trouble=trouble, unanswered=unanswered)
+    parts: Any = SimpleNamespace(
+        process=b"nodenode",
+        processes=SimpleNamespace(by_id={DRIVER: SimpleNamespace(pid=7, role="driver")}),
+        process_questions=SimpleNamespace(
+            ask=lambda asked, _about, answered: answered({asked[0]: {}}, {})
+        ),
+        others=SimpleNamespace(gcs=lambda: SimpleNamespace(session=session)),
+    )
+    rows: list[Any] = []
+    explain(parts, {"id": DRIVER}, lambda found, _error: rows.extend(found))
+    (row,) = rows
+    assert re.match(said, row["text"])

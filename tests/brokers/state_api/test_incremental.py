@@ -1,0 +1,124 @@
+"""Long answers that are worked out in slices, and events that are read in steps.
+
+What    Slices with generators that say how far they are; a ring of events with more than a question
+        reads in one step.
+Never   measures time: it counts steps.
+"""
+
+import time
+
+import msgpack
+import pytest
+
+from zray.brokers.state_api.incremental import Slices, in_steps
+from zray.brokers.telemetry.events import EventRing
+from zray.errors import GcsError
+from zray.protocol.events import opened
+
+LATER = float("inf")
+
+
+def counting(steps, value, seen):
+    for number in range(steps):
+        seen.append((value, number))
+        yield
+    return value
+
+
+def test_a_short_answer_is_there_at_once_and_a_long_one_in_turns_with_others():
+    slices, seen, done = Slices(), [], []
+    slices.begin(counting(0, "short", seen), lambda *answer: done.append(answer))
+    assert done == [("short", None)]
+    for name in ("a", "b"):
+        slices.begin(counting(3, name, seen), lambda *answer: done.append(answer))
+    assert slices
+    while slices.go_on(LATER):
+        pass
+    assert seen == [("a", 0), ("b", 0), ("a", 1), ("b", 1), ("a", 2), ("b", 2)]
+    assert [value for value, _error in done] == ["short", "a", "b"]
+    assert not slices
+
+
+def test_when_the_time_is_over_the_rest_waits_for_the_next_wake():
+    slices, seen = Slices(), []
+    slices.begin(counting(5, "a", seen), lambda *_answer: None)
+    assert not slices.go_on(time.perf_counter() - 1)
+    assert len(seen) == 1
+    assert slices
+
+
+def test_who_asks_hears_of_a_disk_that_can_not_be_read():
+    def broken():
+        yield
+        raise GcsError("the disk is gone")
+
+    slices, done = Slices(), []
+    slices.begin(broken(), lambda *answer: done.append(answer))
+    assert slices.go_on(LATER)
+    ((value, error),) = done
+    assert value is None
+    assert "the disk is gone" in str(error)
+
+
+def test_rows_come_in_lists_of_a_length():
+    assert list(in_steps(range(5), 2)) == [[0, 1], [2, 3], [4]]
+
+
+@pytest.fixture
+def ring(tmp_path):
+    made = EventRing(tmp_path / "events")
+    yield made
+    made.close(9.0)
+
+
+def batch(first, count):
+    rows = [["call_executed", float(first + at), b"t" * 16, "f" * 100] for at in range(count)]
+    return msgpack.packb(rows)
+
+
+def numbers(batches, mark):
+    return [int(row["time"]) for row in opened(batches, mark)]
+
+
+def test_reading_goes_on_where_it_paused_whatever_is_written_meanwhile(ring):
+    for first in range(0, 3000, 100):
+        ring.record_batch(batch(first, 100))
+        ring.flush(float(first))
+    steps = ring.packed()
+    read = [next(steps)]
+    ring.record_batch(batch(3000, 100))
+    ring.flush(3001.0)
+    read += steps
+    assert [first for first, _at, _packed in read] == list(range(2900, -1, -100))
+
+
+def test_what_has_come_since_a_mark_is_read_whether_on_disk_or_queued(ring):
+    ring.record_batch(batch(0, 100))
+    ring.flush(1.0)
+    mark, left_out, batches = ring.news(None, 1000)
+    assert (mark, left_out, numbers(batches, None)) == (100, 0, list(range(100)))
+    assert ring.news(mark, 1000) == (100, 0, [])
+    ring.record_batch(batch(100, 10))
+    ring.flush(2.0)
+    ring.record("object_lost", 110.0, "id", "reason")
+    newer, left_out, batches = ring.news(mark, 1000)
+    assert (newer, left_out, numbers(batches, mark)) == (111, 0, list(range(100, 111)))
+    # Events that are packed together while they wait are told from those that are known.
+    ring.record("object_lost", 111.0, "id", "reason")
+    assert numbers(ring.news(newer, 1000)[2], newer) == [111]
+
+
+def test_of_many_new_events_the_newest_come_and_the_others_are_counted(ring):
+    for first in range(0, 1000, 100):
+        ring.record_batch(batch(first, 100))
+    mark, left_out, batches = ring.news(50, 250)
+    assert (mark, left_out) == (1000, 650)
+    assert numbers(batches, 50) == list(range(700, 1000))
+
+
+def test_a_garbled_batch_costs_its_events_and_no_others():
+    batches = [[0, b"\xc1garbled"], [5, msgpack.packb([["x", 1.0], "no event", ["y", 2.0, 7]])]]
+    assert list(opened(batches, None)) == [
+        {"kind": "x", "time": 1.0, "fields": {}},
+        {"kind": "y", "time": 2.0, "fields": {"value_0": 7}},
+    ]

@@ -1,0 +1,27 @@
+"""The data classes of the store's interface refuse what no engine could keep."""
+
+import pytest
+
+from zray.brokers.storage.store import Delete, Entry, Put
+from zray.errors import GcsError
+
+
+@pytest.mark.parametrize("make", [Delete, lambda table, key: Put(table, key, b"")])
+def test_a_key_has_1_to_500_bytes(make):
+    make("kv", b"k" * 500)
+    with pytest.raises(GcsError, match=r"501 bytes.*hash"):
+        make("kv", b"k" * 501)
+    with pytest.raises(GcsError, match="0 bytes"):
+        make("kv", b"")
+
+
+def test_the_tables_of_the_engine_itself_cannot_be_named():
+    with pytest.raises(GcsError, match="underscore"):
+        Put("_meta", b"revision", b"")
+
+
+def test_a_value_is_bounded(monkeypatch):
+    monkeypatch.setattr(Entry, "VALUE_BYTES_MAX", 10)
+    Put("kv", b"k", bytes(10))
+    with pytest.raises(GcsError, match="object store"):
+        Put("kv", b"k", bytes(11))

@@ -1,0 +1,533 @@
+"""The log's files: what is torn, what is damaged, and what no release may take for its own."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+import shutil
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn
+from unittest.mock import Mock
+
+import lmdb
+import pytest
+
+from tests.house.sources import ROOT
+from zray.brokers.raft.log import ENTRY, VOTERS, LogEntry, Vote
+from zray.brokers.storage import wal as log
+from zray.brokers.storage import wal_records, wal_store
+from zray.brokers.storage.lmdb_env import LOG_FOLDER
+from zray.brokers.storage.lmdb_store import LmdbStore
+from zray.brokers.storage.recovery import recovered
+from zray.brokers.storage.store import DamagedError, Delete, Entry, Put
+from zray.brokers.storage.wal import DiskFolder, FileLog, LogFailedError
+from zray.brokers.storage.wal_store import LoggedStore, open_logged
+from zray.brokers.storage.write_batch import write
+from zray.errors import GcsError, GcsUnavailableError
+from zray.protocol.packing import packb
+
+FILE_BYTES = 4000
+
+
+def opened(path: Path) -> FileLog:
+    return FileLog(DiskFolder(path), path, file_bytes=FILE_BYTES)
+
+
+def written(path: Path, *bodies: bytes) -> list[Path]:
+    """Return the files of a log that has these entries, and whose process has died."""
+    log = opened(path)
+    log.follow(0)
+    log.lead(0)
+    for number, body in enumerate(bodies, 1):
+        assert log.append(body) == number
+    log.close()
+    return sorted(path.iterdir())
+
+
+def bodies_in(path: Path, after: int = 0) -> list[bytes]:
+    return [entry.body for entry in opened(path).follow(after)]
+
+
+def replaced(file: Path, old: bytes, new: bytes) -> None:
+    content = file.read_bytes()
+    assert content.count(old) == 1
+    file.write_bytes(content.replace(old, new))
+
+
+# ------------------------------------------------------------------------------------- the files
+
+
+def test_entries_are_read_in_order_over_files_and_lives(tmp_path: Path) -> None:
+    bodies = [b"%d" % number * 400 for number in range(1, 30)]
+    assert len(written(tmp_path / "log", *bodies)) > 3
+    log = opened(tmp_path / "log")
+    assert [entry.body for entry in log.follow(0)] == bodies
+    log.lead(29)
+    assert log.append(b"of the next life") == 30
+    log.close()
+    assert bodies_in(tmp_path / "log") == [*bodies, b"of the next life"]
+
+
+def test_an_entry_larger_than_a_file_has_one_of_its_own(tmp_path: Path) -> None:
+    bodies = [b"small", bytes(3 * FILE_BYTES), b"small again"]
+    written(tmp_path / "log", *bodies)
+    assert bodies_in(tmp_path / "log") == bodies
+
+
+@pytest.mark.parametrize("lost", [b"tw", b"o", b"two"])
+def test_a_last_entry_that_was_torn_is_cut(tmp_path: Path, lost: bytes) -> None:
+    (file,) = written(tmp_path / "log", b"one", b"two")
+    replaced(file, b"two", b"two".replace(lost, bytes(len(lost))))
+    assert bodies_in(tmp_path / "log") == [b"one"]
+    log = opened(tmp_path / "log")
+    log.follow(0)
+    log.lead(1)
+    assert log.append(b"another two") == 2
+    log.close()
+    assert bodies_in(tmp_path / "log") == [b"one", b"another two"]
+
+
+def test_of_a_write_of_several_entries_any_part_may_be_there(tmp_path: Path) -> None:
+    """The disk takes sectors in any order; entries that a follower gets come many at a time."""
+    many = [b"number %d" % number * 9 for number in range(2, 12)]
+    log = opened(tmp_path / "log")
+    log.follow(0)
+    log.lead(0)
+    log.append(b"one")
+    log.write([LogEntry(number, body) for number, body in enumerate(many, 2)], Vote(3, b"me"))
+    log.close()
+    (file,) = (tmp_path / "log").iterdir()
+    content = file.read_bytes()
+    for seed in range(200):
+        rng = random.Random(seed)
+        torn = bytearray(content)
+        for body in rng.sample(many, rng.randint(1, len(many))):
+            torn[content.index(body)] = 0
+        shutil.rmtree(tmp_path / "log")
+        file.parent.mkdir()
+        file.write_bytes(torn)
+        log = opened(tmp_path / "log")
+        found = [entry.body for entry in log.follow(0)]
+        assert found == [b"one", *many[: len(found) - 1]]
+        log.lead(len(found))
+        log.append(b"another")
+        log.close()
+        assert bodies_in(tmp_path / "log") == [*found, b"another"]
+    # What was written behind them has waited for all of them.
+    log = opened(tmp_path / "more")
+    log.follow(0)
+    log.lead(0)
+    log.write([LogEntry(number, body) for number, body in enumerate(many, 1)])
+    log.append(b"a later one")
+    log.close()
+    (file,) = (tmp_path / "more").iterdir()
+    replaced(file, many[3], bytes(len(many[3])))
+    with pytest.raises(DamagedError, match="record 4 of the log"):
+        bodies_in(tmp_path / "more")
+
+
+def test_a_damaged_entry_with_a_sound_one_behind_it_is_named(tmp_path: Path) -> None:
+    (file,) = written(tmp_path / "log", b"one", b"two", b"three", b"four")
+    replaced(file, b"two", b"TWO")
+    with pytest.raises(DamagedError, match=f"record 2 of the log .*{file.name}.* is sound: 3"):
+        bodies_in(tmp_path / "log")
+    # In the tables they are whole: nothing is missing, and what follows is there.
+    assert bodies_in(tmp_path / "log", after=2) == [b"three", b"four"]
+
+
+def test_a_file_that_is_missing_between_others_is_damage(tmp_path: Path) -> None:
+    files = written(tmp_path / "log", *[bytes(1500)] * 8)
+    files[1].unlink()
+    with pytest.raises(DamagedError, match="record 3 of the log is damaged or missing"):
+        bodies_in(tmp_path / "log")
+    assert len(bodies_in(tmp_path / "log", after=4)) == 4
+
+
+def test_a_record_that_follows_another_one_than_is_there_is_damage(tmp_path: Path) -> None:
+    mark = bytes(range(8))
+    one, checksum = wal_records.packed(mark, LogEntry(1, b"one"), before=0)
+    two, _ = wal_records.packed(mark, LogEntry(2, b"two"), before=checksum)
+    _, checksum_of_another = wal_records.packed(mark, LogEntry(2, b"TWO"), before=checksum)
+    three, _ = wal_records.packed(mark, LogEntry(3, b"three"), before=checksum_of_another)
+    file = tmp_path / "0000000000000001.log"
+    file.write_bytes(wal_records.file_head(mark) + one + two + three)
+    with pytest.raises(DamagedError, match="record 3 of the log"):
+        bodies_in(tmp_path)
+
+
+def test_an_entry_of_a_later_file_takes_the_place_of_one_that_was_refused(tmp_path: Path) -> None:
+    """Its last bytes were zeroes, as the file had them: so it looks whole though it was not."""
+    mark = bytes(range(8))
+    one, checksum = wal_records.packed(mark, LogEntry(1, b"one"), before=0)
+    refused, _ = wal_records.packed(mark, LogEntry(2, b"refused" + bytes(9)), before=checksum)
+    two, _ = wal_records.packed(mark, LogEntry(2, b"two"), before=checksum)
+    for number, records in enumerate((one + refused, two), 1):
+        (tmp_path / f"{number:016}.log").write_bytes(wal_records.file_head(mark) + records)
+    assert bodies_in(tmp_path) == [b"one", b"two"]
+
+
+def test_a_copy_of_the_log_within_a_torn_entry_is_none_of_its_records(tmp_path: Path) -> None:
+    mark = bytes(range(8))
+    one, checksum = wal_records.packed(mark, LogEntry(1, b"one"), before=0)
+    of_another_log, _ = wal_records.packed(b"another ", LogEntry(7, b"one"), before=0)
+    torn, _ = wal_records.packed(mark, LogEntry(2, one + of_another_log + b"end"), before=checksum)
+    file = tmp_path / "0000000000000001.log"
+    file.write_bytes(wal_records.file_head(mark) + one + torn[:-3] + bytes(500))
+    assert bodies_in(tmp_path) == [b"one"]
+
+
+@pytest.mark.parametrize("what", ["version", "kind"])
+def test_what_a_newer_release_has_written_is_refused_and_stays(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: str
+) -> None:
+    with monkeypatch.context() as newer:
+        newer.setattr(wal_records, "VERSION", 7 if what == "version" else 1)
+        log = opened(tmp_path / "log")
+        log.follow(0)
+        log.lead(0)
+        log.write([LogEntry(1, b"one", 1, 7 if what == "kind" else ENTRY)])
+    with pytest.raises(GcsError, match="7") as refused:
+        bodies_in(tmp_path / "log")
+    assert not isinstance(refused.value, DamagedError), "it would be set aside"
+
+
+def test_after_a_sync_that_has_failed_nothing_is_appended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = DiskFolder(tmp_path / "log")
+    log = FileLog(folder, tmp_path / "log")
+    log.follow(0)
+    log.lead(0)
+    log.append(b"one")
+
+    def fails(_name: str) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with monkeypatch.context() as broken:
+        broken.setattr(folder, "sync", fails)
+        with pytest.raises(LogFailedError):
+            log.append(b"two")
+    with pytest.raises(LogFailedError):
+        log.append(b"three")
+
+
+def test_a_full_disk_takes_what_has_its_room_already(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = DiskFolder(tmp_path / "log")
+    log = FileLog(folder, tmp_path / "log", file_bytes=FILE_BYTES)
+    log.follow(0)
+    log.lead(0)
+    log.compact(0)
+
+    def full(_name: str, _head: bytes, _nbytes: int) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with monkeypatch.context() as disk:
+        disk.setattr(folder, "make", full)
+        for number in range(1, 5):  # Two of them in each file.
+            assert log.append(bytes(1500)) == number
+        with pytest.raises(GcsUnavailableError, match="no room"):
+            log.append(bytes(1500))
+    assert log.append(bytes(1500)) == 5
+
+
+def test_entries_in_the_place_of_others_and_the_last_vote_are_found_again(tmp_path: Path) -> None:
+    log = opened(tmp_path / "log")
+    log.follow(0)
+    log.lead(0)
+    log.write([LogEntry(1, b"one", 1), LogEntry(2, b"two", 1)], Vote(1, b"me"))
+    log.write([LogEntry(3, b"three", 1)])
+    log.write([], Vote(2))
+    log.write([LogEntry(2, b"TWO", 2, VOTERS)], Vote(2, b"her"))
+    log.write([LogEntry(3, b"THREE", 2)])
+    log.close()
+    log = opened(tmp_path / "log")
+    entries = [LogEntry(1, b"one", 1), LogEntry(2, b"TWO", 2, VOTERS), LogEntry(3, b"THREE", 2)]
+    assert log.follow(0) == entries
+    assert log.vote == Vote(2, b"her")
+    log.lead(3)
+    for number in range(4, 20):  # Files of votes that are gone leave the last vote.
+        log.write([LogEntry(number, bytes(1500), 2)])
+        log.compact(number)
+    log.close()
+    log = opened(tmp_path / "log")
+    assert log.follow(19)[-1].index == 19
+    assert log.vote == Vote(2, b"her")
+
+
+def test_entries_behind_new_tables_are_found_again_in_their_order(tmp_path: Path) -> None:
+    """The next file was made before these tables came: what is in such files does not count."""
+    log = opened(tmp_path / "log")
+    log.follow(0)
+    log.lead(0)
+    log.append(b"one")
+    log.compact(0)
+    first_file = log.number + 1
+    log.restart(7)
+    entries = [LogEntry(index, bytes(1500), 1) for index in range(8, 14)]
+    for entry in entries:
+        log.write([entry])
+    log.close()
+    assert opened(tmp_path / "log").follow(7, first_file) == entries
+
+
+# ----------------------------------------------------------------------------- tables and log
+
+
+def put(store: LoggedStore | LmdbStore, key: bytes, value: bytes) -> None:
+    write(store, [Put("kv", key, value)])
+
+
+CRASHED = """
+import os, signal, sys
+from zray.brokers.storage.wal_store import open_logged
+from zray.brokers.storage.write_batch import write
+from zray.brokers.storage.store import Put
+store = open_logged(sys.argv[1])
+for number in range(10):
+    write(store, [Put("kv", b"%d" % number, b"value %d" % number)])
+    if number == 4:
+        store.checkpoint()
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.fixture
+def crashed(tmp_path: Path) -> Path:
+    """Return the directory of a store whose process was killed with half of it in the log."""
+    path = tmp_path / "gcs"
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    subprocess.run([sys.executable, "-c", CRASHED, str(path)], env=environment, check=False)
+    return path
+
+
+def test_a_killed_store_has_all_and_its_watchers_go_on(crashed: Path) -> None:
+    store = open_logged(crashed)
+    rows = {b"%d" % number: b"value %d" % number for number in range(10)}
+    assert {key: entry.value for key, entry in store.scan("kv").entries} == rows
+    watch = store.watch("kv", b"", 3)
+    assert [change.key for change in watch.events()] == list(rows)[2:]
+    store.close()
+
+
+def test_what_others_may_count_on_stays_though_no_voter_has_come_to_be(tmp_path: Path) -> None:
+    """Its address may be taken: then the store is closed before anybody has asked who votes."""
+    store = open_logged(tmp_path / "gcs", has_voters=True)
+    entries = [LogEntry(1, packb([]), 1), LogEntry(2, packb([]), 1)]
+    store.append(entries, Vote(1, b"her"))
+    store.close()
+    store = open_logged(tmp_path / "gcs", has_voters=True)
+    assert store.entries.since(0) == entries
+    assert store.vote == Vote(1, b"her")
+    store.close()
+
+
+def test_a_release_without_logs_refuses_what_is_in_one_and_opens_it_after_a_stop(
+    crashed: Path,
+) -> None:
+    """Such a release looks for the text of a file there, whatever the durability."""
+    with pytest.raises(IsADirectoryError):
+        (crashed / "unsynced").read_text()
+    with pytest.raises(GcsUnavailableError, match="log"):
+        LmdbStore(crashed)
+    open_logged(crashed).close()
+    assert not (crashed / "unsynced").exists()
+    with LmdbStore(crashed, durability="disk") as tables:
+        assert tables.get("kv", b"9") == Entry(b"value 9", 10, 10)
+        put(tables, b"9", b"of the older release")
+    store = open_logged(crashed)
+    assert store.get("kv", b"9") == Entry(b"of the older release", 10, 11)
+    put(store, b"9", b"of this one")
+    assert store.get("kv", b"9") == Entry(b"of this one", 10, 12)
+    store.close()
+
+
+def test_tables_of_a_life_that_did_not_wait_for_the_disk_get_a_log(tmp_path: Path) -> None:
+    tables = LmdbStore(tmp_path)
+    put(tables, b"a", b"1")
+    tables.close(sync=False)
+    assert (tmp_path / LOG_FOLDER).is_file()
+    store = open_logged(tmp_path)
+    assert store.get("kv", b"a") == Entry(b"1", 1, 1)
+    assert (tmp_path / LOG_FOLDER).is_dir()
+    store.close()
+
+
+def test_of_damaged_tables_the_log_is_taken_over_too(crashed: Path) -> None:
+    replaced(crashed / "data.mdb", b"value 2", b"VALUE 2")
+    (crashed / "damaged").write_text("found by the life before")
+    store = recovered(crashed, lambda: open_logged(crashed))
+    left = [b"%d" % key for key in range(10) if key != 2]
+    assert [key for key, _entry in store.scan("kv").entries] == left
+    store.close()
+
+
+def test_of_a_damaged_log_all_that_was_before_is_taken_over(
+    crashed: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    (file,) = (file for file in (crashed / LOG_FOLDER).iterdir() if b"value 7" in file.read_bytes())
+    replaced(file, b"value 7", b"VALUE 7")
+    store = recovered(crashed, lambda: open_logged(crashed))
+    assert [key for key, _entry in store.scan("kv").entries] == [b"%d" % key for key in range(7)]
+    said = capfd.readouterr().out
+    assert "record 8 of the log is damaged" in said
+    assert f"set aside as {crashed}.damaged-1" in said
+    assert b"VALUE 7" in (Path(f"{crashed}.damaged-1") / LOG_FOLDER / file.name).read_bytes()
+    store.close()
+
+
+@pytest.mark.parametrize("moment", ["before", "after"])
+def test_a_checkpoint_at_any_moment_hides_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: str
+) -> None:
+    """It takes changes from memory into the tables, right before or after these are looked at."""
+    store = open_logged(tmp_path)
+    tables = store._tables
+    for name in ("get", "scan", "reader"):
+        read = getattr(tables, name)
+
+        def late(*place: object, read: Any = read, **how: object) -> object:
+            if moment == "before":
+                store.checkpoint()
+            found = read(*place, **how)
+            store.checkpoint()
+            return found
+
+        monkeypatch.setattr(tables, name, late)
+    for number in range(1, 6):
+        value = b"%d" % number
+        put(store, b"a", value)
+        assert store.get("kv", b"a") == Entry(value, 1, store.revision)
+        put(store, b"b", value)
+        assert [entry.value for _key, entry in store.scan("kv").entries] == [value] * 2
+        put(store, b"%d" % number, value)
+        assert store.get("kv", b"%d" % number) == Entry(value, store.revision, store.revision)
+        put(store, b"a", b"again")
+        with store.reader() as reader:
+            assert reader.get("kv", b"none") is None
+            assert [
+                entry and entry.value for entry in map(partial(reader.get, "kv"), (b"a", b"b"))
+            ] == [b"again", value]
+        for key in (b"%d" % number, b"b"):
+            write(store, [Delete("kv", key)])
+            assert store.get("kv", key) is None
+    store.close()
+
+
+def test_while_a_checkpoint_writes_all_can_be_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = open_logged(tmp_path)
+    commit = store._tables.commit
+    seen = []
+
+    def watched(*changes: object, **how: object) -> None:
+        seen.append((store.get("kv", b"a"), store.scan("kv").entries))
+        commit(*changes, **how)  # type: ignore[arg-type]
+        seen.append((store.get("kv", b"a"), store.scan("kv").entries))
+
+    monkeypatch.setattr(store._tables, "commit", watched)
+    put(store, b"a", b"1")
+    store.checkpoint()
+    entry = Entry(b"1", 1, 1)
+    assert seen == [(entry, ((b"a", entry),))] * 2
+    store.close()
+
+
+class Stuck:
+    """An LMDB environment one of whose writes has failed."""
+
+    def __init__(self, env: lmdb.Environment) -> None:
+        self.close = env.close
+
+    def begin(self, **_how: object) -> NoReturn:
+        raise lmdb.PanicError("mdb_txn_begin", lmdb.PanicError)
+
+
+@pytest.mark.parametrize("way", ["get", "scan", "reader", "checkpoint"])
+def test_tables_that_refuse_everything_since_a_write_has_failed_are_opened_anew(
+    tmp_path: Path, way: str
+) -> None:
+    store = open_logged(tmp_path)
+    directory = store._tables._directory
+    put(store, b"a", b"1")
+    store.checkpoint()
+    put(store, b"b", b"2")
+    directory._env = Stuck(directory._env)
+    if way == "get":
+        assert store.get("kv", b"a") == Entry(b"1", 1, 1)
+    elif way == "scan":
+        assert len(store.scan("kv").entries) == 2
+    elif way == "reader":
+        with store.reader() as reader:
+            assert reader.get("kv", b"a") == Entry(b"1", 1, 1)
+    store.checkpoint()
+    assert store._tables.get("kv", b"b") == Entry(b"2", 2, 2)
+    assert not store.is_stuck
+    store.close()
+
+
+def test_a_write_that_has_come_through_though_it_had_failed_is_not_repeated(tmp_path: Path) -> None:
+    store = open_logged(tmp_path)
+    tables = store._tables
+    commit = tables.commit
+
+    def failing(*changes: object, **how: object) -> None:
+        tables.commit = commit
+        commit(*changes, **how)
+        tables._revision, tables.index = 0, 0  # It does not know of it.
+        tables._directory._env = Stuck(tables._directory._env)
+        raise GcsUnavailableError("input/output error")
+
+    tables.commit = failing
+    put(store, b"a", b"1")
+    with pytest.raises(GcsUnavailableError):
+        store.checkpoint()
+    store.checkpoint()
+    put(store, b"a", b"2")
+    store.checkpoint()
+    assert store._tables.get("kv", b"a") == Entry(b"2", 1, 2)
+    store.close()
+
+
+def test_tables_that_can_not_be_opened_anew_end_the_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = open_logged(tmp_path)
+    put(store, b"a", b"1")
+    store.checkpoint()
+    directory = store._tables._directory
+    directory._env = Stuck(directory._env)
+    monkeypatch.setattr(directory, "_open", Mock(side_effect=GcsUnavailableError("no file")))
+    with pytest.raises(GcsUnavailableError, match="no file"):
+        store.get("kv", b"a")
+    assert store.is_stuck
+
+
+def test_who_opens_the_store_reads_on_where_the_tables_end_and_not_from_the_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wal_store, "RECALLED", 10)
+    folder = DiskFolder(tmp_path / "log")
+    tables = LmdbStore(tmp_path / "tables", durability="disk", history_len_max=0)
+    store = LoggedStore(tables, FileLog(folder, tmp_path, file_bytes=50_000))
+    for number in range(300):
+        write(store, [Put("kv", b"%d" % number, bytes(200))])
+        if number % 10 == 0:
+            store.checkpoint()
+    folder.close()
+    records = []
+    sound_records = wal_records.sound_records
+    monkeypatch.setattr(
+        log, "sound_records", lambda *file: records.append(sound_records(*file)) or records[-1]
+    )
+    again = LoggedStore(tables, FileLog(DiskFolder(tmp_path / "log"), tmp_path, file_bytes=50_000))
+    assert sum(map(len, records)) < 40, "of 300"
+    assert again.revision == 300
+    assert len(again.watch("kv", b"", 285).events()) == 16, "who watches need not read all again"
+    again.close()

@@ -1,0 +1,218 @@
+"""The GCS's store through losses of power and kills at any step: what was committed is there."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from tests.sim.disk import Fuse, PowerCut, SimFolder, SimTables
+from zray.brokers.raft.log import LogEntry
+from zray.brokers.storage import wal_store as logged_module
+from zray.brokers.storage.store import Change, Delete, Entry, Put, Row, Write
+from zray.brokers.storage.wal import FileLog, LogFailedError
+from zray.brokers.storage.wal_store import LoggedStore
+from zray.brokers.storage.write_batch import Overlay, write
+from zray.errors import GcsUnavailableError
+from zray.protocol.packing import packb
+
+SEEDS = 150
+STEPS = 120
+
+
+@pytest.fixture(autouse=True)
+def short_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Have each life read on near the end of the log."""
+    monkeypatch.setattr(logged_module, "RECALLED", 3)
+
+
+class World:
+    """A store on a simulated disk, and what it should hold."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = random.Random(seed)
+        self.fuse = Fuse()
+        self.folder = SimFolder(self.rng, self.fuse, reserves=seed % 2 == 0)
+        self.tables = SimTables(self.fuse)
+        self.changes: list[Change] = []
+        """All that were committed."""
+        self.in_doubt: list[Change] = []
+        """Those of a commit that did not end."""
+        self.store: LoggedStore | None = None
+        self.kept = 0
+        """How often a life has found changes of the one before to watch."""
+
+    def open(self) -> LoggedStore:
+        log = FileLog(
+            self.folder, Path("log"), file_bytes=4000, new_mark=lambda: self.rng.randbytes(8)
+        )
+        return LoggedStore(self.tables, log, history_len_max=200)
+
+    def step(self) -> None:
+        if self.store is None:
+            self.store = self.open()
+            self.look()
+        kind = self.rng.choice(("commit",) * 8 + ("checkpoint", "checkpoint", "stop", "full"))
+        if kind == "commit":
+            self.commit()
+        elif kind == "checkpoint":
+            self.store.checkpoint()
+        elif kind == "stop":
+            self.store.close()
+            self.store = None
+            if not self.fuse.is_full:
+                last = self.changes[-1].revision if self.changes else 0
+                assert self.tables.revision == last, "not all is in the tables"
+                assert not self.folder.files, "an older release would refuse them"
+        else:
+            self.fuse.is_full = not self.fuse.is_full
+
+    def commit(self) -> None:
+        assert self.store is not None
+        overlay = Overlay(self.store)
+        for _ in range(self.rng.choice((1, 1, 2, 5))):
+            key = b"%d" % self.rng.randrange(12)
+            value = self.rng.randbytes(self.rng.choice((0, 10, 100, 100, 3000)))
+            # A copy of the log itself, stored as a value, is none of its records.
+            if self.folder.files and self.rng.random() < 0.1:
+                value = self.folder.read(self.rng.choice(self.folder.names()))[:1500]
+            write: Write = Put("kv", key, value)
+            overlay.write([write if self.rng.random() < 0.8 else Delete("kv", key)])
+        self.in_doubt = overlay.changes
+        self.store.commit(overlay.changes)
+        self.changes += overlay.changes
+        self.in_doubt = []
+
+    def look(self) -> None:
+        """Compare with what was committed; a commit in doubt is there whole, or not at all."""
+        store = self.store
+        assert store is not None
+        if self.in_doubt and store.revision == self.in_doubt[-1].revision:
+            self.changes += self.in_doubt
+        self.in_doubt = []
+        assert store.revision == (self.changes[-1].revision if self.changes else 0)
+        rows: dict[bytes, Entry] = {}
+        for change in self.changes:
+            if change.value is None:
+                del rows[change.key]
+            else:
+                rows[change.key] = Entry(change.value, change.create_revision, change.revision)
+        assert dict(store.scan("kv").entries) == rows
+        since = store.compacted_revision
+        self.kept += since < store.revision
+        told = store.watch("kv", b"", since + 1).events()
+        assert told == [change for change in self.changes if change.revision > since]
+
+    def run(self) -> None:
+        for _ in range(STEPS):
+            if self.rng.random() < 0.15:
+                self.fuse.steps = self.rng.randrange(6)
+            try:
+                self.step()
+            except GcsUnavailableError:
+                assert self.fuse.is_full
+                self.in_doubt = []
+            except PowerCut:
+                self.store, self.fuse.steps = None, None
+                if self.rng.random() < 0.7:  # Else the process alone is dead.
+                    self.folder.lose_power()
+        self.fuse.steps, self.fuse.is_full = None, False
+        self.store = self.store or self.open()
+        self.look()
+
+
+def test_what_was_committed_outlives_a_loss_of_power_at_any_step(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(logged_module, "LATE_BYTES_MAX", 20_000)
+    kept = 0
+    for seed in range(SEEDS):
+        world = World(seed)
+        try:
+            world.run()
+        except BaseException as error:
+            error.add_note(f"seed {seed}")
+            raise
+        kept += world.kept
+    assert kept > SEEDS, "the history is lost with each life"
+
+
+def test_a_log_still_counts_where_new_tables_had_no_room() -> None:
+    fuse, rng = Fuse(), random.Random(1)
+    folder, tables = SimFolder(rng, Fuse()), SimTables(fuse)
+
+    def opened() -> LoggedStore:
+        log = FileLog(folder, Path("log"), new_mark=lambda: rng.randbytes(8))
+        return LoggedStore(tables, log)
+
+    store = opened()
+    fuse.is_full = True
+    with pytest.raises(GcsUnavailableError):
+        store.replace([], 0, index=7, term=1)
+    fuse.is_full = False
+    for key in (b"1", b"2"):
+        write(store, [Put("kv", key, b"value")])
+        store.checkpoint()
+    write(store, [Put("kv", b"3", b"value")])
+    assert [key for key, _entry in opened().scan("kv").entries] == [b"1", b"2", b"3"]
+
+
+def test_new_tables_are_there_though_their_log_has_no_room_yet() -> None:
+    fuse, rng = Fuse(), random.Random(1)
+    log = FileLog(SimFolder(rng, fuse), Path("log"), new_mark=lambda: rng.randbytes(8))
+    store = LoggedStore(SimTables(Fuse()), log)
+    fuse.is_full = True
+    store.replace([Row("kv", b"1", Entry(b"value", 3, 3))], 3, index=7, term=1)
+    with pytest.raises(GcsUnavailableError):
+        write(store, [Put("kv", b"2", b"value")])
+    fuse.is_full = False
+    write(store, [Put("kv", b"2", b"value")])
+    assert [key for key, _entry in store.scan("kv").entries] == [b"1", b"2"]
+    assert store.applied == 8
+
+
+def test_an_old_log_does_not_count_behind_new_tables() -> None:
+    """The power goes when the first of its files has been removed."""
+    fuse, rng = Fuse(), random.Random(1)
+    folder, tables = SimFolder(rng, fuse), SimTables(Fuse())
+
+    def opened() -> LoggedStore:
+        log = FileLog(folder, Path("log"), file_bytes=300, new_mark=lambda: rng.randbytes(8))
+        return LoggedStore(tables, log, has_voters=True)
+
+    store = opened()
+    for index in range(1, 20):
+        store.append([LogEntry(index, packb([]), 1)])
+    fuse.steps = 0
+    with pytest.raises(PowerCut):
+        store.replace([Row("kv", b"1", Entry(b"value", 3, 3))], 3, index=17, term=2)
+    fuse.steps = None
+    assert len(folder.files) > 1
+    assert opened().entries.last == 17
+
+
+def test_all_of_a_write_whose_sync_has_failed_is_brought_to_disk_by_the_next_life(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    rng = random.Random(1)
+    folder = SimFolder(rng, Fuse())
+
+    def opened() -> FileLog:
+        return FileLog(folder, Path("log"), new_mark=lambda: rng.randbytes(8))
+
+    def fails(name: str) -> None:
+        folder._dirty.pop(name)  # The kernel takes them for written.
+        raise OSError("input/output error")
+
+    log = opened()
+    log.follow(0)
+    log.lead(0)
+    entries = [LogEntry(index, bytes([index]) * 500, 1) for index in (1, 2, 3)]
+    with monkeypatch.context() as broken:
+        broken.setattr(folder, "sync", fails)
+        with pytest.raises(LogFailedError):
+            log.write(entries)
+    assert opened().follow(0) == entries
+    folder.lose_power()
+    assert opened().follow(0) == entries

@@ -1,0 +1,144 @@
+"""Users' own figures: what a process sends, what a node keeps, what Prometheus gets of it.
+
+What    Metrics of a client and of a node, and the checks between them.
+Never   starts a process.
+"""
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from zray.brokers.telemetry import metrics as of_node
+from zray.client.metrics import Metrics
+from zray.protocol.limits import METRIC_SERIES_MAX
+from zray.protocol.metrics import COUNTER, GAUGE, is_metrics
+from zray.protocol.packing import packb, unpackb
+from zray.util.metrics import Counter, Gauge, Histogram
+
+ONE, OTHER = b"worker-1", b"worker-2"
+
+
+@pytest.fixture
+def client():
+    sent, due = [], []
+    return SimpleNamespace(
+        sent=sent, due=due, due_in=due.append, call=lambda _kind, rows: sent.append(rows)
+    )
+
+
+def test_changes_gather_and_leave_as_what_was_added(client):
+    metrics = Metrics(client)
+    for value in (1.0, 2.0):
+        metrics.count("seen", "text", {"kind": "a"}, value)
+        metrics.set("last", "", {}, value)
+    for value in (1.0, 5.0, 99.0):
+        metrics.observe("sizes", "", {}, value, boundaries=[5.0, 10.0])
+    assert len(client.due) == 1, "the first change reminds of all"
+    metrics.send()
+    (rows,) = client.sent
+    assert rows == [
+        [0, "seen", "text", [["kind", "a"]], [], [3.0]],
+        [1, "last", "", [], [], [2.0]],
+        [2, "sizes", "", [], [5.0, 10.0], [2.0, 0.0, 1.0, 105.0]],
+    ]
+    assert is_metrics(rows)
+    metrics.send()
+    assert len(client.sent) == 1, "nothing has changed"
+
+
+def test_a_finalizer_that_counts_in_the_middle_of_it_blocks_nobody(client):
+    metrics = Metrics(client)
+
+    def collected(_seconds):
+        client.due_in = client.due.append
+        metrics.count("gone", "", {}, 1.0)
+
+    client.due_in = collected
+    counting = threading.Thread(target=metrics.count, args=("seen", "", {}, 2.0), daemon=True)
+    counting.start()
+    counting.join(10)
+    assert not counting.is_alive()
+    metrics.send()
+    (rows,) = client.sent
+    assert {row[1]: row[5] for row in rows} == {"gone": [1.0], "seen": [2.0]}
+
+
+def test_texts_without_end_and_names_of_files_are_made_to_fit(client):
+    metrics = Metrics(client)
+    metrics.count("seen", "text" * 500, {"file": "\udcff" * 900}, 1.0)
+    metrics.send()
+    (rows,) = client.sent
+    assert is_metrics(unpackb(packb(rows)))
+
+
+def counted(value, tag="a"):
+    return [COUNTER, "seen", "", [["kind", tag]], [], [value]]
+
+
+def test_a_node_adds_up_counters_and_keeps_the_last_value_of_a_gauge():
+    metrics = of_node.Metrics()
+    metrics.took(ONE, [counted(1.0), counted(5.0, "b"), [GAUGE, "last", "", [], [], [1.0]]], 1.0)
+    metrics.took(OTHER, [counted(2.0), [GAUGE, "last", "", [], [], [7.0]]], 2.0)
+    assert [row[5:] for row in metrics.rows()] == [[[3.0], 2.0], [[5.0], 1.0], [[7.0], 2.0]]
+    metrics.process_died(ONE)
+    assert len(metrics.rows()) == 3, "another one has set the gauge since"
+    metrics.process_died(OTHER)
+    assert [row[5] for row in metrics.rows()] == [[3.0], [5.0]], "sums stay"
+
+
+def test_series_beyond_the_bound_are_counted():
+    metrics = of_node.Metrics()
+    metrics.took(ONE, [counted(1.0, str(tag)) for tag in range(METRIC_SERIES_MAX + 3)], 1.0)
+    metrics.took(ONE, [counted(1.0, "0")], 2.0)
+    assert (len(metrics.rows()), metrics.left_out) == (METRIC_SERIES_MAX, 3)
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        [3, "seen", "", [], [], [1.0]],
+        [0, "seen" * 200, "", [], [], [1.0]],
+        [0, "seen", "", [["kind"]], [], [1.0]],
+        [0, "seen", "", [], [], []],
+        [2, "sizes", "", [], [5.0], [1.0, 1.0]],
+        [0, "seen", "", [], [], ["1"]],
+    ],
+)
+def test_what_is_no_figure_is_refused(row):
+    assert not is_metrics([row])
+    assert is_metrics([counted(1.0)])
+
+
+@pytest.mark.parametrize(
+    ("wrong", "error"),
+    [
+        (lambda: Counter("a-b"), "no name"),
+        (lambda: Counter("a", tag_keys=("b c",)), "no name"),
+        (lambda: Counter("a").inc(0), "grows"),
+        (lambda: Counter("a").inc(-1), "grows"),
+        (lambda: Counter("a", tag_keys=("k",)).inc(), "needs a value for its tags k"),
+        (lambda: Gauge("a").set(1, tags={"k": "v"}), "no tag 'k'"),
+        (lambda: Histogram("a"), "boundaries"),
+        (lambda: Histogram("a", boundaries=[0, 1]), "boundaries"),
+        (lambda: Histogram("a", boundaries=[2, 1]), "boundaries"),
+        (lambda: Histogram("a", boundaries=range(1, 999)), "998 boundaries"),
+        (lambda: Counter("a", tag_keys=tuple(f"k{at}" for at in range(99))), "99 tags"),
+    ],
+)
+def test_what_is_wrong_is_said_where_it_is_written(wrong, error):
+    with pytest.raises(ValueError, match=error):
+        wrong()
+
+
+def test_types_are_checked_and_default_tags_are_kept():
+    with pytest.raises(TypeError, match="tuple"):
+        Counter("a", tag_keys="kind")
+    with pytest.raises(TypeError, match="string"):
+        Counter("a", tag_keys=("kind",)).set_default_tags({"kind": 1})
+    made = Counter("a", "text", ("kind",)).set_default_tags({"kind": "b"})
+    assert made.info == {
+        **{"name": "a", "description": "text", "tag_keys": ("kind",)},
+        "default_tags": {"kind": "b"},
+    }
+    assert Gauge("a", None).info["description"] == ""

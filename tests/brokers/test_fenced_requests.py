@@ -1,0 +1,23 @@
+"""A program whose request meets the fencing of its node gets NodeDiedError."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from zray.brokers.processes.sender import Post
+from zray.errors import GcsFencedError
+
+NODE, DRIVER = b"node" + bytes(4), b"nodedriv"
+
+
+def test_a_fenced_node_answers_with_node_died_error() -> None:
+    answers: list[bytes] = []
+    calls = SimpleNamespace(queue=answers.append, outbound_bytes=0)
+    driver: Any = SimpleNamespace(identity=DRIVER, calls=calls)
+    nothing: Any = None
+    post = Post(NODE, nothing, nothing, nothing, read_lifeline=nothing, read_calls=nothing)
+    post.answer(driver, None, GcsFencedError("end its actors and join again"))
+    (answer,) = answers
+    assert b"NodeDiedError" in answer
+    assert b"GcsFencedError" not in answer

@@ -1,0 +1,215 @@
+"""What programs pass with a call: the values are right, and nothing is kept for longer.
+
+What    Shared refs, results of tasks, values of the program's classes, and arrays in slabs, by
+        the thousand as well as alone; what they take of the store, which comes back to 0.
+Never   measures: scripts/bench does.
+"""
+
+import os
+import signal
+
+import numpy as np
+import pytest
+
+import zray
+from tests.cluster.observing import wait_for_empty_store
+from zray import _global_state
+
+pytestmark = [
+    pytest.mark.node(object_store_memory=512 << 20),
+    pytest.mark.usefixtures("memory_comes_back"),
+]
+MANY = 300
+PART_BYTES = 40_000
+
+
+@zray.remote
+def pick(array, index):
+    return float(array[index])
+
+
+@zray.remote
+def add(left, right=0, *, more=0):
+    return left + right + more
+
+
+@zray.remote
+def joined(left, right):
+    return left + right
+
+
+@zray.remote
+def changed(array):
+    array += 1  # Its own: whoever sent it sees nothing of this.
+    return float(array.sum())
+
+
+@zray.remote(num_cpus=0)
+class Memory:
+    def __init__(self):
+        self.kept = []
+
+    def keep(self, array):
+        if not self.kept:
+            self.kept.append(array)
+        return float(array[0])
+
+    def change(self, array):
+        array += 1
+        return float(array.sum())
+
+    def first(self):
+        return float(self.kept[0].sum())
+
+
+def test_thousands_of_tasks_share_a_ref(node):
+    weights = zray.put(np.arange(100_000.0))
+    small = zray.put(3)
+    refs = [pick.remote(weights, i) for i in range(MANY)]
+    refs += [add.remote(small, i) for i in range(MANY)]
+    refs += [add.remote(i, more=small) for i in range(MANY)]
+    expected = [float(i) for i in range(MANY)] + [i + 3 for i in range(MANY)] * 2
+    assert zray.get(refs) == expected
+
+
+def test_a_worker_lets_go_of_what_it_has_kept_from_call_to_call(node):
+    for value in range(5):
+        weights = zray.put(np.full(100_000, float(value)))
+        assert zray.get([pick.remote(weights, i) for i in range(20)]) == [value] * 20
+        del weights
+    wait_for_empty_store()
+
+
+@zray.remote(num_cpus=0)
+class AsyncActor:
+    def change(self, array):
+        array += 1
+        return float(array.sum())
+
+    async def wait(self):
+        pass
+
+
+@pytest.mark.parametrize("kind", [Memory, AsyncActor])
+def test_an_actor_lets_go_of_what_it_was_passed_again_and_again(node, kind):
+    actor = kind.remote()
+    weights = zray.put(np.ones(100_000))
+    zray.get([actor.change.remote(weights) for _ in range(20)])
+    del weights
+    wait_for_empty_store()
+    assert zray.get(actor.change.remote(np.ones(5))) == 10.0
+
+
+def test_what_an_actor_was_passed_again_and_again_goes_with_it(node):
+    actor = Memory.remote()
+    weights = zray.put(np.ones(100_000))
+    zray.get([actor.keep.remote(weights) for _ in range(20)])
+    del weights, actor
+    wait_for_empty_store()
+
+
+def test_what_a_call_changes_in_a_shared_argument_the_next_one_does_not_see(node):
+    weights = zray.put(np.zeros(100_000))
+    assert zray.get([changed.remote(weights) for _ in range(MANY)]) == [100_000.0] * MANY
+    actor = Memory.remote()
+    zray.get([actor.keep.remote(weights) for _ in range(20)])
+    assert zray.get([actor.change.remote(weights) for _ in range(20)]) == [100_000.0] * 20
+    assert zray.get(actor.first.remote()) == 0.0  # It has kept the first, which is its own.
+
+
+def test_chains_of_tasks_in_any_order_of_arrival(node):
+    chain = [add.remote(add.remote(i), add.remote(i, 1)) for i in range(MANY)]
+    assert zray.get(chain) == [2 * i + 1 for i in range(MANY)]
+
+
+def test_arrays_of_many_calls_arrive_whole_and_may_be_written_to(node):
+    arrays = [np.full(PART_BYTES // 8, float(i)) for i in range(MANY)]
+    found = zray.get([changed.remote(array) for array in arrays])
+    assert found == [(i + 1.0) * (PART_BYTES // 8) for i in range(MANY)]
+    assert [array[0] for array in arrays] == [float(i) for i in range(MANY)]
+
+
+def test_bytes_and_strings_of_many_tasks_go_together(node, monkeypatch):
+    slab = _global_state.runtime().slab
+    written, write = [], slab.write
+    monkeypatch.setattr(slab, "write", lambda encoded: written.append(1) or write(encoded))
+    values = [bytes([i % 256]) * PART_BYTES for i in range(MANY // 2)]
+    values += [chr(65 + i % 26) * PART_BYTES for i in range(MANY // 2)]
+    assert zray.get([joined.remote(value, value[:1]) for value in values]) == [
+        value + value[:1] for value in values
+    ]
+    assert len(written) > MANY // 2
+
+
+def test_an_array_that_is_kept_does_not_keep_those_sent_with_it(node):
+    actor = Memory.remote()
+    sent = [actor.keep.remote(np.full(PART_BYTES // 8, float(i))) for i in range(MANY)]
+    assert zray.get(sent) == [float(i) for i in range(MANY)]
+    del sent
+    wait_for_empty_store()
+    assert zray.get(actor.first.remote()) == 0.0
+
+
+def test_results_of_a_stream_are_private_to_each_reader(node):
+    for _ in range(4):
+        refs = [add.remote(np.full(PART_BYTES // 8, float(i)), 1) for i in range(2 * MANY)]
+        for _ in range(2):
+            found = zray.get(refs)
+            assert [(each.min(), each.max()) for each in found] == [
+                (i + 1, i + 1) for i in range(2 * MANY)
+            ]
+            for each in found:
+                each[:] = -1
+
+
+def test_a_flush_in_the_midst_of_many_arrays_loses_none(node):
+    refs = []
+    for i in range(MANY):
+        refs.append(pick.remote(np.full(PART_BYTES // 8, float(i)), -1))
+        if i % 7 == 0:
+            _global_state.runtime().flush()
+    assert zray.get(refs) == [float(i) for i in range(MANY)]
+
+
+def test_arguments_with_refs_and_large_arrays_at_once(node):
+    index = zray.put(1)
+    later = add.remote(1, 1)
+    arrays = [np.arange(PART_BYTES / 8) for _ in range(50)]
+    assert zray.get([pick.remote(array, index) for array in arrays]) == [1.0] * 50
+    assert zray.get([pick.remote(array, later) for array in arrays]) == [2.0] * 50
+
+
+@zray.remote(max_retries=0)
+def once(item, folder, fatal):
+    with open(f"{folder}/{os.getpid()}", "a") as file:
+        file.write(f"{item}\n")
+    if item in fatal:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return item
+
+
+@pytest.mark.parametrize("submit", ["calls", "map"])
+def test_without_retries_a_killed_worker_costs_the_task_that_ran(node, tmp_path, submit):
+    fatal = (0, 7, MANY // 2, MANY - 1)
+    if submit == "calls":
+        refs = [once.remote(item, str(tmp_path), fatal) for item in range(MANY)]
+    else:
+        folder, function = str(tmp_path), once._function
+        wrapped = zray.remote(max_retries=0)(lambda item: function(item, folder, fatal))
+        refs = wrapped.map(range(MANY))
+    for item, ref in enumerate(refs):
+        if item in fatal:
+            with pytest.raises(zray.exceptions.WorkerCrashedError):
+                zray.get(ref, timeout=30)
+        else:
+            assert zray.get(ref, timeout=30) == item
+    lines = [int(line) for path in tmp_path.iterdir() for line in path.read_text().split()]
+    assert sorted(lines) == list(range(MANY)), "each has begun once"
+
+
+def test_a_result_that_had_not_left_its_dead_worker_arrives(node, tmp_path):
+    """Quick results gather for a moment: a kill in it must cost no task that has ended."""
+    fatal = (20,)
+    for _ in range(5):
+        refs = [once.remote(item, str(tmp_path), fatal) for item in range(21)]
+        assert zray.get(refs[:20], timeout=30) == list(range(20))

@@ -1,0 +1,122 @@
+"""Remote functions made anew for each call: lambdas and closures in a loop, one code for all."""
+
+import threading
+
+import pytest
+
+import zray
+from zray import _global_state, remote_function
+from zray.client.core_worker import Runtime
+from zray.errors import TaskCancelledError, TaskError
+
+
+def adding(number):
+    @zray.remote
+    def add(value, *, more=0):
+        return value + number + more
+
+    return add
+
+
+def test_each_gives_what_it_captured_and_the_node_knows_one_function(node):
+    refs = [zray.remote(lambda x, i=i: x + i).remote(1) for i in range(50)]
+    assert zray.get(refs, timeout=20) == list(range(1, 51))
+    classes = len(_global_state.runtime().session.tasks.classes)
+    refs = [zray.remote(lambda x, i=i: x - i).remote(1) for i in range(50)]
+    assert zray.get(refs, timeout=20) == [1 - i for i in range(50)]
+    assert len(_global_state.runtime().session.tasks.classes) <= classes + 2
+
+
+def test_they_take_what_other_functions_take(node):
+    made = [adding(number) for number in range(4)]
+    one = zray.put(1)
+    assert zray.get([add.remote(one) for add in made], timeout=20) == [1, 2, 3, 4]
+    assert zray.get([add.remote(one) for add in made], timeout=20) == [1, 2, 3, 4]
+    assert zray.get([add.remote(1, more=10) for add in made], timeout=20) == [11, 12, 13, 14]
+    assert zray.get(made[3].map([1, 2]), timeout=20) == [4, 5]
+    assert zray.get(made[3].options(num_cpus=0.5).remote(1), timeout=20) == 4
+    with pytest.raises(TypeError):
+        made[3].remote()
+
+
+def test_as_arguments_they_have_what_they_captured_refs_too(node):
+    call = zray.remote(lambda function, value: function(value))
+    one, numbers = zray.put(1), [2, 3]
+    made = [lambda x, i=i: x + i + numbers[1] + zray.get(one) for i in range(20)]
+    refs = [call.remote(each, 10) for each in made]
+    assert zray.get(refs, timeout=20) == [14 + i for i in range(20)]
+
+
+def test_they_keep_what_they_captured_at_the_first_call(node):
+    made = []
+    for number in range(3):
+        made.append(zray.remote(lambda: number))  # noqa: B023 - that is the point.
+        made[-1].remote()
+    assert zray.get([each.remote() for each in made], timeout=20) == [0, 1, 2]
+
+
+def test_two_threads_may_make_the_first_call_at_once(node, monkeypatch):
+    """One sends the function alone, the other as one of many while the first declares its own."""
+    number, refs = 5, []
+    add = zray.remote(lambda x: x + number)
+    export, pack = Runtime.export, remote_function.packed_spec
+    other_sends, is_sent = threading.Event(), threading.Event()
+    other = threading.Thread(target=lambda: refs.append(add.remote(1)))
+
+    def send(runtime, function):
+        if function is add.__wrapped__:
+            other.start()
+            assert other_sends.wait(20)
+        else:
+            other_sends.set()
+            assert is_sent.wait(20)
+        return export(runtime, function)
+
+    def go_on(spec):
+        if threading.current_thread() is not other:
+            is_sent.set()
+            other.join(20)
+        return pack(spec)
+
+    monkeypatch.setattr(Runtime, "export", send)
+    monkeypatch.setattr(remote_function, "packed_spec", go_on)
+    refs.append(add.remote(2))
+    assert zray.get([*refs, add.remote(3)], timeout=20) == [6, 7, 8]
+
+
+def test_errors_name_the_users_lines_alone(node):
+    for number in range(3):
+        with pytest.raises(TaskError) as raised:
+            zray.get(zray.remote(lambda n=number: 1 // (n - n)).remote(), timeout=20)
+        assert "made_anew.py" not in str(raised.value).replace("test_closure_tasks.py", "")
+
+
+def test_they_can_be_cancelled_while_they_run(node, tmp_path):
+    def sleeping(number):
+        def sleep(path):
+            open(path, "w").close()
+            while number >= 0:
+                pass
+
+        return zray.remote(sleep)
+
+    for number in range(2):
+        begun = tmp_path / str(number)
+        ref = sleeping(number).remote(str(begun))
+        while not begun.exists():
+            zray.wait([ref], timeout=0.01)
+        zray.cancel(ref)
+        with pytest.raises(TaskCancelledError):
+            zray.get(ref, timeout=5)
+
+
+def test_each_sees_its_class_as_it_was_at_its_first_call(node):
+    class Config:
+        rate = 0
+
+    seen = []
+    for step, rate in enumerate((1, 1, 1, 2, 1, 2)):
+        Config.rate = rate
+        task = zray.remote(lambda step=step: Config.rate)
+        seen.append(zray.get(task.remote(), timeout=20))
+    assert seen == [1, 1, 1, 2, 1, 2]

@@ -1,0 +1,330 @@
+"""The page as people see it: served beside a node, opened in a real browser, read by Prometheus.
+
+What    One node, one program whose counts are known, one page, one Chromium for all tests.
+Never   sleeps: what is to be seen is waited for.
+"""
+
+from __future__ import annotations
+
+import http.client
+import importlib.util
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+
+import zray
+from tests.waiting import wait_until
+from zray import _global_state
+from zray.util import metrics, state
+
+# Looked for and not imported: workers import this module too, to run what it has for them.
+MISSING = [
+    name
+    for name in ("starlette", "uvicorn", "prometheus_client", "playwright")
+    if importlib.util.find_spec(name) is None
+]
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+
+pytestmark = [
+    pytest.mark.node(num_cpus=3, resources={"license": 1}),
+    pytest.mark.skipif(bool(MISSING), reason=f"not installed: {', '.join(MISSING)}"),
+    pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on PATH"),
+]
+FLAGS = [
+    *("--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"),
+    *("--disable-component-update", "--disable-sync"),
+]
+MARKUP = "<script>document.title='owned'</script>"
+WAIT_S = 15
+LOOK_S = 0.01
+
+
+SEEN = metrics.Counter("test_seen", "Numbers", tag_keys=("kind",))
+SIZES = metrics.Histogram("test_sizes", boundaries=[5, 10])
+LAST = metrics.Gauge("test_last")
+
+
+@zray.remote
+def good(number: int) -> int:
+    SEEN.inc(2, tags={"kind": "odd" if number % 2 else "even"})
+    SIZES.observe(number)
+    return number
+
+
+@zray.remote
+def bad(number: int) -> None:
+    raise ValueError(f"{number} is bad {MARKUP}")
+
+
+# Of tasks that may be called but once the next waits in the queue, and not at the first's worker.
+@zray.remote(num_cpus=0, resources={"license": 1}, max_calls=1)
+def licensed(path: str) -> None:
+    while not os.path.exists(path):
+        time.sleep(LOOK_S)  # Until the tests are done with it.
+
+
+@zray.remote(num_cpus=0)
+class Learner:
+    def update(self, _value: Any) -> None:
+        return None
+
+
+def _named_markup() -> int:
+    return 1
+
+
+_named_markup.__qualname__ = _named_markup.__name__ = MARKUP
+
+
+@pytest.fixture(scope="module")
+def program(node: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Run 20 good tasks and 5 bad ones; one task runs, one waits for what it holds."""
+    gate = tmp_path_factory.mktemp("page") / "go"
+    zray.get([good.remote(number) for number in range(20)], timeout=20)
+    zray.wait([bad.remote(number) for number in range(5)], num_returns=5, timeout=20)
+    zray.get(zray.remote(_named_markup).remote(), timeout=20)
+    learner: Any = Learner.remote()
+    held = [licensed.remote(str(gate)), licensed.remote(str(gate))]
+    held.append(learner.update.remote(held[0]))
+    running = [("name", "=", "licensed"), ("state", "=", "RUNNING")]
+    wait_until(lambda: state.list_tasks(filters=running), WAIT_S)
+    yield
+    gate.touch()
+    zray.get(held, timeout=20)
+
+
+@pytest.fixture(scope="module")
+def address(program: None) -> Iterator[str]:
+    """Serve the page as its command does; returns the address that it prints."""
+    directory = _global_state.runtime().welcome["directory"]
+    command = [sys.executable, "-m", "zray.cli", "page", "--dir", directory, "--port", "0"]
+    page = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    try:
+        assert page.stdout is not None
+        yield page.stdout.readline().strip()
+        page.terminate()
+        assert page.wait(10) in (0, -signal.SIGTERM)
+    finally:
+        page.kill()
+        page.wait()
+        if page.stdout is not None:
+            page.stdout.close()
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Any]:
+    from playwright.sync_api import sync_playwright
+
+    with sync_playwright() as playwright:
+        opened = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
+        yield opened
+        opened.close()
+
+
+@pytest.fixture
+def tab(browser: Any) -> Iterator[Any]:
+    """Return a tab of its own, which keeps what it has asked for."""
+    context = browser.new_context(viewport={"width": 1280, "height": 900})
+    page = context.new_page()
+    page.set_default_timeout(1000 * WAIT_S)
+    page.asked = []
+    page.on("request", lambda request: page.asked.append(request.url))
+    yield page
+    context.close()
+
+
+def until(tab: Any, holds: str, *given: Any) -> None:
+    """Wait for an expression; Playwright's own wait would need what the page forbids."""
+    wait_until(lambda: tab.evaluate(holds, *given), WAIT_S, what=holds)
+
+
+def is_live(tab: Any) -> None:
+    until(tab, "document.getElementById('link').textContent === 'live'")
+
+
+def sees(tab: Any, panel: str, text: str) -> None:
+    shown = "([id, text]) => document.getElementById(id).textContent.includes(text)"
+    until(tab, shown, [panel, text])
+
+
+def test_the_page_shows_what_runs_waits_and_failed_and_no_text_becomes_markup(
+    address: str, tab: Any
+) -> None:
+    tab.goto(address)
+    is_live(tab)
+    sees(tab, "waiting", "it needs 1 license of which 0 of 1 are free")
+    tab.evaluate("pausedAt = 1")  # Of the stream alone: the panels go on.
+    tab.evaluate("showWaiting()")
+    assert "-" not in tab.locator("#waiting em").first.text_content()
+    tab.evaluate("pausedAt = 0")
+    tab.locator("#waiting summary").first.press("Enter")
+    sees(tab, "waiting", "→ worker licensed RUNNING")
+    sees(tab, "errors", "is bad <script>")
+    tab.locator("#errors summary", has_text="ValueError").press("Enter")
+    sees(tab, "errors", "Traceback (most recent call last)")
+    sees(tab, "functions", MARKUP)
+    sees(tab, "functions", "Learner.update")
+    sees(tab, "actors", "Learner")
+    sees(tab, "nodes", "ALIVE")
+    assert tab.title() == "zray"
+    assert tab.locator("main script").count() == 0
+    # The token is in no address, and nothing comes from elsewhere.
+    parts = urlsplit(address)
+    assert {urlsplit(asked).netloc for asked in tab.asked if asked[:4] == "http"} == {parts.netloc}
+    assert not any(parts.fragment in asked for asked in tab.asked)
+    assert parts.fragment not in tab.url
+
+
+def test_its_numbers_are_those_of_the_state_api(address: str, tab: Any) -> None:
+    tab.goto(address)
+    is_live(tab)
+    rows = "Object.fromEntries(shown.functions.rows.map((row) => [row.name, row]))"
+
+    def same() -> bool:
+        told = {row["name"]: (row.ran, row.failed) for row in state.list_functions()}
+        seen = {name: (row["done"], row["failed"]) for name, row in tab.evaluate(rows).items()}
+        return told == {name: counts for name, counts in seen.items() if counts[0]}
+
+    wait_until(same, 10)
+    seen = tab.evaluate(rows)
+    assert (seen["good"]["done"], seen["bad"]["failed"]) == (20, 5)
+    assert (seen["licensed"]["running"], seen["licensed"]["waiting"]) == (1, 1)
+    cells = tab.locator("#functions tr", has_text="good").locator("td").all_text_contents()
+    assert cells[1] == "20"
+
+
+@pytest.mark.parametrize(("width", "scheme"), [(400, "light"), (1280, "dark"), (400, "dark")])
+def test_narrow_and_dark_views_fit_and_the_stream_is_used_by_keyboard(
+    address: str, tab: Any, width: int, scheme: str
+) -> None:
+    tab.emulate_media(color_scheme=scheme)
+    tab.set_viewport_size({"width": width, "height": 800})
+    tab.goto(address)
+    is_live(tab)
+    assert tab.evaluate("document.documentElement.scrollWidth") == width
+    assert tab.evaluate("'dark' in document.documentElement.dataset") == (scheme == "dark")
+    tab.locator("[data-seconds='120']").press("Enter")
+    until(tab, "boxes.length > 0")
+    tab.locator("#canvas").press("ArrowLeft")
+    until(tab, "!document.getElementById('tip').hidden")
+    assert "worker" in tab.locator("#tip").text_content()
+
+
+def test_without_the_token_in_a_frame_or_by_another_name_nothing_is_seen(
+    address: str, tab: Any
+) -> None:
+    parts = urlsplit(address)
+    bare = f"http://{parts.netloc}/"
+    tab.goto(bare)
+    until(tab, "document.getElementById('link').textContent === 'not let in'")
+    assert "zray-node page" in tab.locator("#notice").text_content()
+    assert tab.evaluate("Boolean(shown.nodes)") is False
+    tab.goto(address)  # In the same tab, where the browser itself sees no other page.
+    tab.locator("#link.on").wait_for()
+    tab.goto("about:blank")
+    tab.set_content(f"<iframe src='{address}'></iframe>")
+    framed = tab.frames[-1]
+    assert framed.locator("#tiles").count() == 0
+    connection = http.client.HTTPConnection(str(parts.hostname), parts.port or 0, timeout=10)
+    connection.putrequest("GET", "/live", skip_host=True)
+    connection.putheader("Host", "evil.example")
+    connection.putheader("Authorization", f"Bearer {parts.fragment}")
+    connection.endheaders()
+    answer = connection.getresponse()
+    assert answer.status == 421
+    assert b"another name" in answer.read()
+    connection.close()
+
+
+def fetch(address: str, path: str) -> tuple[int, str]:
+    parts = urlsplit(address)
+    connection = http.client.HTTPConnection(str(parts.hostname), parts.port or 0, timeout=10)
+    connection.request("GET", path, headers={"Authorization": f"Bearer {parts.fragment}"})
+    answer = connection.getresponse()
+    found = answer.status, answer.read().decode()
+    connection.close()
+    return found
+
+
+def test_prometheus_reads_the_same_numbers_and_those_of_programs(address: str) -> None:
+    from prometheus_client.parser import text_string_to_metric_families
+
+    LAST.set(3)
+    LAST.set(7)
+    wait_until(lambda: "zray_test_last 7.0" in fetch(address, "/metrics")[1], 10)
+    status, text = fetch(address, "/metrics")
+    assert status == 200
+    samples = {
+        (sample.name, *sorted(sample.labels.items())): sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+    }
+    assert samples["zray_tasks_ended_total", ("Name", "good")] == 20
+    assert samples["zray_tasks_failed_total", ("Name", "bad")] == 5
+    assert samples["zray_tasks", ("Name", "licensed"), ("State", "RUNNING")] == 1
+    assert samples["zray_actors", ("Name", "Learner"), ("State", "ALIVE")] == 1
+    assert samples["zray_resources", ("Name", "license"), ("State", "USED")] == 1
+    assert samples["zray_test_seen_total", ("kind", "odd")] == 20
+    assert samples["zray_test_sizes_bucket", ("le", "10.0")] == 11
+    assert samples["zray_test_sizes_count",] == 20
+    assert samples["zray_test_sizes_sum",] == sum(range(20))
+    assert samples["zray_test_last",] == 7
+    assert _global_state.runtime().process.hex() not in text, "no id of ours is a label"
+
+
+def test_a_node_that_stands_still_is_told_of_and_the_page_goes_on_when_it_answers(
+    address: str, tab: Any
+) -> None:
+    tab.goto(address)
+    is_live(tab)
+    pid = state.ask("status")["pid"]
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        silent = "document.getElementById('link').textContent === 'the node does not answer'"
+        until(tab, silent)
+        assert "good" in tab.locator("#functions").text_content(), "the last state is kept"
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    is_live(tab)
+
+
+def run_page(address: str, *arguments: str, path: str = "") -> subprocess.CompletedProcess[str]:
+    directory = _global_state.runtime().welcome["directory"]
+    command = [sys.executable, "-m", "zray.cli", "page", "--dir", directory, *arguments]
+    env = {**os.environ, "PYTHONPATH": os.pathsep.join((path, str(Path.cwd())))}
+    return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, env=env)
+
+
+def test_what_keeps_the_page_from_being_served_is_said_with_its_remedy(
+    address: str, tmp_path: Path
+) -> None:
+    taken = run_page(address, "--port", str(urlsplit(address).port))
+    assert taken.returncode == 1
+    assert "choose another --port" in taken.stderr
+    (tmp_path / "starlette.py").write_text(
+        "raise ModuleNotFoundError(\"No module named 'starlette'\", name='starlette')"
+    )
+    missing = run_page(address, path=str(tmp_path))
+    assert missing.returncode == 1
+    assert "pip install prometheus-client starlette uvicorn" in missing.stderr
+    open_to_all = run_page(address, "--host", "0.0.0.0")
+    assert open_to_all.returncode == 2
+    assert "ssh -L" in open_to_all.stderr
+    assert "kubectl port-forward" in open_to_all.stderr
+    for done in (taken, missing, open_to_all):
+        assert "Traceback" not in done.stderr
+
+
+def test_the_token_is_its_user_s_alone(address: str) -> None:
+    token = Path(_global_state.runtime().welcome["directory"]) / "page.token"
+    assert token.stat().st_mode & 0o777 == 0o600
+    assert token.read_text() == urlsplit(address).fragment

@@ -1,0 +1,144 @@
+"""Rounds of tasks, which leased workers run: all that holds for tasks holds for these."""
+
+import os
+
+import numpy as np
+import pytest
+
+import zray
+from tests.cluster.observing import ask
+from tests.waiting import wait_until
+from zray import _global_state
+
+pytestmark = pytest.mark.usefixtures("node")
+
+
+@zray.remote
+def step(value, does=None):
+    if does is not None:
+        does()
+    return value if isinstance(value, int) else float(value[0])
+
+
+def in_rounds(count=8):
+    """Have rounds until leased workers run them."""
+    tasks = _global_state.runtime().session.tasks
+
+    def another():
+        for _ in range(4):
+            assert zray.get([step.remote(at) for at in range(count)]) == list(range(count))
+        return tasks.leases.held
+
+    wait_until(another, what="rounds on leased workers")
+
+
+def with_one(does, at, count=8):
+    return [step.remote(each, does if each == at else None) for each in range(count)]
+
+
+def appears(path):
+    wait_until(path.exists, 120)
+
+
+def test_rounds_pass_the_node_by(monkeypatch):
+    in_rounds()
+    tasks, queued = _global_state.runtime().session.tasks, []
+    enqueue = tasks.enqueue
+    monkeypatch.setattr(tasks, "enqueue", lambda *a, **k: (queued.append(a), enqueue(*a, **k)))
+    for _ in range(200):
+        assert zray.get([step.remote(at) for at in range(8)]) == list(range(8))
+    assert len(queued) < 100
+
+
+@pytest.mark.parametrize("numbers", [5000, 100_000])
+def test_each_round_has_its_weights_and_those_before_are_given_up(numbers):
+    in_rounds()
+    most = 0
+    for number in range(300):
+        weights = zray.put(np.full(numbers, float(number)))
+        assert zray.get([step.remote(weights) for _ in range(8)]) == [number] * 8
+        if number % 100 == 99:
+            most = max(most, len(ask("objects")))
+    assert most < 20
+
+
+def test_weights_that_synchronous_tasks_have_taken_are_given_up():
+    for number in range(200):
+        weights = zray.put(np.full(100_000, float(number)))
+        assert [zray.get(step.remote(weights)) for _ in range(3)] == [number] * 3
+    assert len(ask("objects")) < 20
+
+
+def test_a_task_that_waits_for_a_later_one_of_its_round_ends(tmp_path):
+    in_rounds()
+    sign = tmp_path / "sign"
+    refs = [step.remote(0, lambda: appears(sign)), step.remote(1), step.remote(2, sign.touch)]
+    assert zray.get(refs, timeout=30) == [0, 1, 2]
+
+
+def test_an_error_is_that_of_its_task_alone():
+    in_rounds()
+    refs = with_one(lambda: 1 / 0, at=3)
+    with pytest.raises(ZeroDivisionError):
+        zray.get(refs)
+    assert zray.get(refs[:3] + refs[4:]) == [0, 1, 2, 4, 5, 6, 7]
+
+
+def test_a_task_that_kills_its_worker_takes_no_other_one_along():
+    in_rounds()
+    refs = with_one(lambda: os._exit(1), at=3)
+    assert zray.get(refs[:3] + refs[4:], timeout=60) == [0, 1, 2, 4, 5, 6, 7]
+    with pytest.raises(zray.errors.WorkerCrashedError):
+        zray.get(refs[3], timeout=60)
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_a_task_of_a_round_can_be_cancelled(tmp_path, force):
+    in_rounds()
+    begun = tmp_path / "begun"
+    refs = with_one(lambda: (begun.touch(), appears(tmp_path / "never")), at=3)
+    wait_until(begun.exists, what="the task")
+    zray.cancel(refs[3], force=force)
+    assert zray.get(refs[:3] + refs[4:], timeout=60) == [0, 1, 2, 4, 5, 6, 7]
+    with pytest.raises(zray.errors.TaskCancelledError):
+        zray.get(refs[3], timeout=60)
+
+
+def test_an_actor_gets_its_cpu_while_rounds_go_on():
+    @zray.remote(num_cpus=1)
+    class Learner:
+        def ready(self):
+            return True
+
+    in_rounds()
+    learner = Learner.remote()
+    ready = learner.ready.remote()
+
+    def another():
+        zray.get([step.remote(at) for at in range(8)])
+        return zray.wait([ready], timeout=0)[0]
+
+    wait_until(another, what="the actor")
+    in_rounds()
+
+
+def test_threads_of_an_actor_each_read_the_weights_as_they_were_and_give_them_up():
+    @zray.remote(max_concurrency=4)
+    class Threaded:
+        def spoil(self, weights):
+            first = float(weights[0])
+            weights[0] = -1
+            return first
+
+    actor = Threaded.remote()
+    weights = zray.put(np.full(100_000, 7.0))
+    identity = weights.hex()
+    assert zray.get([actor.spoil.remote(weights) for _ in range(500)]) == [7.0] * 500
+    assert identity in str(ask("objects"))
+    del weights
+
+    def is_gone():
+        _global_state.runtime().flush()
+        return identity not in str(ask("objects"))
+
+    wait_until(is_gone, what="the end of the weights")

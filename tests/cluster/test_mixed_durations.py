@@ -1,0 +1,160 @@
+"""Quick and long work beside each other.
+
+What    The outcome of what is quick is heard of while something long runs in the same worker.
+"""
+
+import threading
+import time
+
+import pytest
+
+import zray
+from tests.waiting import wait_until
+from zray import _global_state
+
+pytestmark = pytest.mark.usefixtures("node")
+
+LONG_S = 1.0
+
+
+def busy(seconds):
+    """Compute, without giving way to any other thread of the worker."""
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        pass
+
+
+def hears_of_quick_ones(refs):
+    """Wait for all but the last, which is long: it must not hold them up."""
+    zray.get(refs[:-1])
+    over, _runs = zray.wait(refs[-1:], timeout=0)
+    assert not over
+    zray.get(refs[-1])
+
+
+@pytest.mark.parametrize("options", [{}, {"max_concurrency": 2}], ids=["plain", "threaded"])
+def test_replies_of_quick_calls_do_not_wait_for_the_long_one_behind_them(options):
+    @zray.remote(**options)
+    class Worker:
+        def work(self, seconds):
+            busy(seconds)
+
+    worker = Worker.remote()
+    zray.get(worker.work.remote(0))
+    if options:
+        blocking = worker.work.remote(2 * LONG_S)  # One thread is left for the others.
+        hears_of_quick_ones([worker.work.remote(seconds) for seconds in (0, 0, LONG_S)])
+        zray.get(blocking)
+    else:
+        hears_of_quick_ones([worker.work.remote(seconds) for seconds in (0, 0, LONG_S)])
+
+
+@pytest.mark.parametrize("max_retries", [3, 0])
+def test_results_of_quick_tasks_do_not_wait_for_the_long_one_behind_them(max_retries):
+    @zray.remote(max_retries=max_retries)
+    def work(seconds):
+        busy(seconds)
+
+    zray.get([work.remote(0) for _ in range(1000)])
+    for _ in range(3):
+        hears_of_quick_ones([work.remote(seconds) for seconds in (*[0] * 40, LONG_S)])
+
+
+def test_results_of_a_map_do_not_wait_for_its_long_item():
+    @zray.remote
+    def work(seconds):
+        busy(seconds)
+
+    zray.get(list(work.map([0] * 1000)))
+    hears_of_quick_ones(list(work.map([*[0] * 40, LONG_S])))
+
+
+def test_quick_tasks_behind_a_long_one_run_elsewhere():
+    @zray.remote
+    def work(seconds):
+        busy(seconds)
+
+    zray.get([work.remote(0) for _ in range(1000)])
+    for _ in range(3):
+        long, *quick = [work.remote(seconds) for seconds in (LONG_S, *[0] * 10)]
+        hears_of_quick_ones([*quick, long])
+    items = work.map([LONG_S, *[0] * 10])
+    hears_of_quick_ones([*items[1:], items[0]])
+
+
+def test_quick_tasks_behind_a_long_one_run_elsewhere_though_a_thread_has_the_other_worker():
+    @zray.remote
+    def work(seconds):
+        busy(seconds)
+
+    over = threading.Event()
+
+    def works_synchronously():
+        while not over.is_set():
+            zray.get(work.remote(0))
+
+    thread = threading.Thread(target=works_synchronously)
+    thread.start()
+    try:
+        for _ in range(3):
+            long, *quick = [work.remote(seconds) for seconds in (LONG_S, *[0] * 10)]
+            hears_of_quick_ones([*quick, long])
+    finally:
+        over.set()
+        thread.join()
+
+
+def test_quick_tasks_of_threads_do_not_wait_behind_a_long_one():
+    """They go to a worker together while all of them are quick."""
+
+    @zray.remote
+    def work(seconds):
+        busy(seconds)
+
+    over = threading.Event()
+    waits_s: list[float] = []
+
+    def works_synchronously():
+        while not over.is_set():
+            began = time.monotonic()
+            zray.get(work.remote(0))
+            waits_s.append(time.monotonic() - began)
+
+    threads = [threading.Thread(target=works_synchronously) for _ in range(7)]
+    for thread in threads:
+        thread.start()
+    try:
+        for _ in range(3):
+            wait_until(lambda: _global_state.runtime().session.tasks.leases.held)
+            zray.get(work.remote(LONG_S))
+    finally:
+        over.set()
+        for thread in threads:
+            thread.join()
+    assert max(waits_s) < LONG_S / 2
+
+
+class SlowToLoad:
+    """As a module that takes long to import is."""
+
+    def __reduce__(self):
+        return time.sleep, (0.1,)
+
+
+def test_tasks_of_threads_that_go_together_to_a_worker_which_has_to_load_them_all_run():
+    """The worker gave all of them back, and the first one was never heard of again."""
+    quick, slow_to_load, found = zray.remote(lambda item: item), SlowToLoad(), []
+
+    def calls(fresh):
+        for item in range(200):
+            zray.get(quick.remote(item))
+        found.append(zray.get([fresh.remote(item) for item in range(3)], timeout=10))
+
+    for number in range(3):
+        fresh = zray.remote(lambda item, _loaded=(slow_to_load, number): item)
+        threads = [threading.Thread(target=calls, args=(fresh,)) for _ in range(8)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+    assert found == [[0, 1, 2]] * 24

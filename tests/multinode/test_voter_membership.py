@@ -1,0 +1,91 @@
+"""Who has the cluster's tables changes while it runs: added, stopped, drained, and dead for ever.
+
+What    One cluster for the whole story, since a node takes a second to start. Two nodes are named
+        voters; the first one, which leads, hands over before it ends. The others make and revoke
+        keys without it, and take it out.
+Never   touches the dead head's folder again.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+from functools import partial
+from typing import Any
+
+from tests.multinode.commands import printed
+from tests.multinode.gcs_processes import gcs_pid
+from tests.multinode.test_keys import change_keys, log_of, says
+from tests.waiting import wait_until
+from zray.host import seed_addresses
+from zray.launch.admin_client import Observer
+from zray.net.curve import ClusterKeys
+from zray.testing import Cluster, TestNode
+
+
+def gcs(at: TestNode, *arguments: str) -> list[dict[str, Any]]:
+    """Run `zray-node gcs` and return what it prints."""
+    found: list[dict[str, Any]] = printed("gcs", *arguments, "--dir", at.directory)
+    return found
+
+
+def roles(at: TestNode) -> dict[str, str]:
+    with Observer(at.directory) as observer:
+        return {row["address"]: row["role"] for row in observer.voters()}
+
+
+def voters(at: TestNode) -> set[str]:
+    """Return their ids."""
+    with Observer(at.directory) as observer:
+        return {row["voter_id"] for row in observer.voters()}
+
+
+def test_tables_and_keys_outlive_the_head(cluster: Cluster) -> None:
+    head, one, two = (cluster.add_node(num_cpus=1) for _ in range(3))
+    folders = [str(cluster._keys), *cluster._key_folders]
+    assert gcs(head, "add", one.node_id)[1]["role"] == "learner", "two are worse than one"
+    wait_until(
+        lambda: f"tcp://{one.address}" in seed_addresses.recall(folders[0]),
+        20,
+        what="the head's folder to name who else has the tables, should they be lost there",
+    )
+    gcs(one, "add", two.address)
+    three = ["leader", "voter", "voter"]
+    wait_until(lambda: sorted(roles(two).values()) == three, 20, what="three to vote")
+    wait_until(
+        lambda: all(ClusterKeys.load(folder).is_authority for folder in folders),
+        20,
+        what="all three to be authorities",
+    )
+    # Its disk is emptied under it: it gets the tables of the others, and begins no cluster.
+    before, pid = voters(two), gcs_pid(head)
+    shutil.rmtree(os.path.join(head.directory, "cluster-gcs"))
+    os.kill(pid, signal.SIGKILL)
+    wait_until(
+        lambda: len(before & voters(two)) == 2 and sorted(roles(two).values()) == three,
+        20,
+        what="the emptied one to vote again",
+    )
+    gcs(two, "lead", head.address)
+    wait_until(lambda: roles(two)[head.address] == "leader", 20, what="the first one to lead")
+    os.kill(head.pid, signal.SIGTERM)
+    head._process.wait()
+    told = re.findall("GCS is at tcp://(.*) now", log_of(head))
+    assert told[-1] in (one.address, two.address), "it has handed over before it ended"
+
+    change_keys("issue", "guest", "--dir", folders[1], "--out", f"{folders[0]}/guest")
+    wait_until(
+        lambda: ClusterKeys.load(folders[2]).roster.valid_keys("guest"),
+        20,
+        what="the other voter to know a new key",
+    )
+    late = cluster.add_node(num_cpus=1)
+    assert ClusterKeys.load(folders[0]).roster.role_of_member("node-3") is None
+    change_keys("revoke", "node-3", "--dir", folders[2])
+    for node in (one, two):
+        wait_until(partial(says, node, f"node {late.node_id} is gone"), 20, what="it to be cut off")
+    assert ClusterKeys.load(folders[1]).roster.valid_keys("node-3") == []
+
+    assert head.address not in {row["address"] for row in gcs(one, "remove", head.address)}

@@ -1,0 +1,86 @@
+"""Faults in the short ways of streams: calls that follow, kept weights, tasks with names.
+
+Never   has a fault whose place is gone: tests/house/test_mutants.py looks for each.
+"""
+
+from __future__ import annotations
+
+from tests.mutants.fault import Fault
+
+_FOLLOWING = "tests/actors/methods/test_consecutive_calls.py"
+_VALUES = "tests/actors/test_values.py"
+_NAMES = "tests/cluster/test_task_names.py::"
+
+
+SHORT_WAYS = (
+    Fault(
+        "in bulk a question for spare extents overtakes one that waits for room",
+        "zray/client/rpc.py",
+        "self.ahead[:] if all(each.is_ahead for each in self._owed[:]) else []",
+        "self.ahead[:]",
+        "tests/zray/client/test_buffer_pool.py",
+    ),
+    Fault(
+        "in bulk quick tasks leave with their long arguments",
+        "brokers/scheduling/spillback.py",
+        "head.least_us >= _TINY_US * dearer",
+        "head.least_us >= _TINY_US",
+        "tests/brokers/scheduling/test_spillback.py",
+    ),
+    Fault(
+        "in a stream a call is not noted as begun",
+        "actors/methods/actor_executor.py",
+        "                begun[place] = number\n",
+        "",
+        _FOLLOWING,
+    ),
+    Fault(
+        "in a stream a call that comes again runs again",
+        "actors/methods/actor_executor.py",
+        "                or call.number <= last[client]\n",
+        "",
+        _FOLLOWING,
+    ),
+    Fault(
+        "in a stream a call that was cancelled runs",
+        "actors/methods/actor_executor.py",
+        "if not calls.cancelled or not calls.was_cancelled(call):",
+        "if True:",
+        _FOLLOWING,
+    ),
+    Fault(
+        "in a stream weights are read where they lay before memory was short",
+        "actors/values.py",
+        "self.keeper and known and known[0] == _STORED:",
+        "self.keeper and known:",
+        _VALUES,
+    ),
+    Fault(
+        "in a stream weights are let go while calls take them",
+        "actors/values.py",
+        "            self.kept[identity] = True\n            if part is None:",
+        "            if part is None:",
+        _VALUES,
+    ),
+    Fault(
+        "in a stream tasks run under the name of the first of them",
+        "actors/tasks/task_executor.py",
+        "step_max = 1 if work.task_class.has_names else _STEP_MAX",
+        "step_max = _STEP_MAX",
+        _NAMES + "test_thousands_of_names_make_one_class",
+    ),
+    Fault(
+        "in a stream a task with a name has two events",
+        "brokers/scheduling/state.py",
+        "None if work.task_class.has_names else work.task_class.name",
+        "work.task_class.name",
+        _NAMES + "test_each_has_one_event_and_its_lineage",
+    ),
+    Fault(
+        "in a stream the node knows tasks by their function alone",
+        "brokers/scheduling/types.py",
+        "        if not self.task_class.has_names:\n",
+        "        if True:\n",
+        _NAMES + "test_what_waits_is_listed_explained_and_cancelled_by_name",
+    ),
+)

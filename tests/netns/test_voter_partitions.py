@@ -1,0 +1,117 @@
+"""The cables of machines that share the cluster's tables: the leader's, a follower's, one way only.
+
+What    Writes go on after a moment, each happens once, and an actor that was cut off together with
+        the leader never runs beside its successor. Who was cut off follows afterwards.
+Never   sleeps.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zray
+from tests.multinode.test_voters import Writer, roles
+from tests.netns.conftest import Fleet, Node
+from tests.netns.test_partitions import SLACK_S, Ticker, cut, host_of, mend, ticks
+from tests.waiting import wait_until
+from zray.util import kv
+from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+WAITS_S = 1.5
+"""A write takes no longer, so that no lease ends that could be renewed."""
+WRITES = 30
+
+
+def leader_of(fleet: Fleet, asked: Node) -> Node | None:
+    """Return the node where the tables are led, as one of them knows."""
+    for address, role in roles(str(asked.directory)).items():
+        if role == "leader":
+            return next(node for node in fleet.nodes if node.machine.address in address)
+    return None
+
+
+def is_whole(fleet: Fleet) -> bool:
+    if {node.known() for node in fleet.nodes} != {3}:
+        return False
+    seen = [sorted(roles(str(node.directory)).values()) for node in fleet.nodes]
+    return seen == [["leader", "voter", "voter"]] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(150)
+def test_who_is_cut_off_costs_writes_a_moment_and_actors_no_second_copy(
+    voters: Fleet, tmp_path: Path
+) -> None:
+    """The driver is at the last node, whose cable stays where it is."""
+    fleet = voters
+    here = fleet.nodes[-1]
+    wait_until(lambda: is_whole(fleet), 20)
+    zray.shutdown()
+    with zray.init(str(here.directory), log_to_driver=False):
+        writer = Writer()
+        try:
+            _cut_briefly(fleet, writer, "a follower", "both")
+            _cut_briefly(fleet, writer, "the leader", "from the host")
+            _cut_with_an_actor(fleet, writer, tmp_path)
+        finally:
+            writer.stop()
+        assert writer.doubled == []
+        assert len(kv.keys("key ")) == len(writer.took_s)
+    zray.init(str(here.directory), log_to_driver=False)
+
+
+def _cut_briefly(fleet: Fleet, writer: Writer, whose: str, direction: str) -> None:
+    """For no longer than until writes go on: no lease ends."""
+    leader = _leader_elsewhere(fleet)
+    follower = next(one for one in fleet.nodes[:-1] if one is not leader)
+    host = leader if whose == "the leader" else follower
+    written = len(writer.took_s)
+    cut(fleet, host, direction)
+    _await_writes(writer, written, f"{whose}, {direction}")
+    mend(fleet, host, direction)
+
+
+def _cut_with_an_actor(fleet: Fleet, writer: Writer, folder: Path) -> None:
+    host = _leader_elsewhere(fleet)
+    before = host.node_id
+    there = NodeAffinitySchedulingStrategy(before, soft=True)
+    actor: Any = Ticker.options(
+        resources={}, max_restarts=-1, max_task_retries=-1, scheduling_strategy=there
+    ).remote(str(folder))
+    living_at, old_pid = host_of(fleet, actor)
+    assert living_at is host
+    written = len(writer.took_s)
+    cut(fleet, host, "both")
+    assert zray.get(actor.add.remote(), timeout=30) == 1
+    _node, pid = zray.get(actor.where.remote(), timeout=20)
+    assert pid != old_pid
+    _await_writes(writer, written, "the leader, both")
+    mend(fleet, host, "both")
+    wait_until(lambda: host.node_id != before, 20, what="another life of who was cut off")
+    assert max(ticks(folder, old_pid)) < min(ticks(folder, pid)), "two copies of an actor"
+    wait_until(lambda: is_whole(fleet), 40, what="who was cut off to follow")
+
+
+def _await_writes(writer: Writer, written: int, what: str) -> None:
+    wait_until(lambda: len(writer.took_s) > written + WRITES, 20)
+    longest_s = max(writer.took_s[written:])
+    print(f"cable of {what}: a write took {longest_s:.2f} s at most")
+    assert longest_s < WAITS_S + SLACK_S
+
+
+def _leader_elsewhere(fleet: Fleet) -> Node:
+    """Return who leads; the node where the driver is hands over first."""
+    leader = wait_until(lambda: leader_of(fleet, fleet.nodes[-1]), 20)
+    if leader is not fleet.nodes[-1]:
+        return leader
+    _lead(fleet, fleet.nodes[0])
+    return fleet.nodes[0]
+
+
+def _lead(fleet: Fleet, node: Node) -> None:
+    done = fleet.place.run("gcs", "lead", node.node_id, "--dir", str(node.directory), "--json")
+    assert done.returncode == 0, done.stdout + done.stderr
+    wait_until(lambda: leader_of(fleet, fleet.nodes[-1]) is node, 20)

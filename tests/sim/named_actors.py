@@ -1,0 +1,56 @@
+"""Named actors of nodes that die, in the simulation of voters.
+
+What    In each of its lives a node registers some. With the life they end, a few in each entry of
+        the log, whoever leads meanwhile. In the end those of a life are all dead or none is, no
+        dead one has a name, and nothing is left to do.
+Never   lets two lives of a node share an actor.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any
+
+from zray.brokers.gcs.apply_deaths import RESTS
+from zray.brokers.gcs.commands import Command
+from zray.brokers.gcs.records import ActorRecord, NodeRecord
+from zray.brokers.gcs_client.session import GcsSession
+from zray.brokers.storage.store import State
+
+SLICE_ROWS = 3
+"""Of the end of a node in one entry, here."""
+
+_ACTORS = 10
+
+
+def register_some(session: GcsSession, node: bytes, incarnation: int) -> None:
+    """Have some actors in this life of a node."""
+    life = node[:4] + bytes(4) + incarnation.to_bytes(4, "big")
+    for number in range(_ACTORS):
+        actor = life + number.to_bytes(4, "big")
+        record = {"actor_id": actor, "class_id": b"c", "name": actor.hex(), "node_id": node}
+        session.ask(Command("ACTOR_REGISTER", (record,)), _ignore)
+
+
+def _ignore(_result: Any, _error: Exception | None) -> None:
+    """A life may end before the GCS hears of its actors."""
+
+
+def look_at_ended_lives(state: State) -> int:
+    """Raise AssertionError where a part of an end is missing; returns how many lives have ended."""
+    assert not state.scan(RESTS).entries, "something is left to do"
+    lives = defaultdict(set)
+    for key, entry in state.scan("actors").entries:
+        lives[key[:4], int.from_bytes(key[8:12], "big")].add(ActorRecord.unpack(entry.value).state)
+    for (home, incarnation), states in lives.items():
+        assert len(states) == 1, f"life {incarnation} of {home!r} has actors that are {states}"
+    for _key, entry in state.scan("nodes").entries:
+        node = NodeRecord.unpack(entry.value)
+        if node.state == "alive":
+            states = lives[node.node_id[:4], node.incarnation]
+            assert states <= {"pending"}, f"{node.node_id!r} lives without its actors"
+    named = {entry.value for _key, entry in state.scan("names").entries}
+    for actor in named:
+        life = actor[:4], int.from_bytes(actor[8:12], "big")
+        assert lives[life] == {"pending"}, f"a dead actor of life {life} has its name"
+    return sum(states == {"dead"} for states in lives.values())

@@ -1,0 +1,82 @@
+"""Calls of an actor while only the link between its node and the caller's ends, and comes back.
+
+What    A driver on the head, an actor on a second node, a task on the third that calls it again and
+        again; nobody dies. Every call has its outcome and has run once, whichever way was cut when.
+Never   leaves anything else to chance but the moment and the network.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.driver import Held
+from tests.sim.nodes_driver import NodesDriver
+from tests.sim.nodes_simulation import READY_S, NodesSimulation
+from tests.sim.process import Program
+from tests.sim.scripts import want
+from tests.sim.shrinking import Case
+from zray.protocol.ids import process_id
+
+pytestmark = pytest.mark.sim
+
+CALLS = 40
+CALL_US = 2000
+SEEDS = 12
+NO_FAULTS = tuple(range(8))
+
+
+class Caller(NodesDriver):
+    """Has a task on one node call an actor on the other."""
+
+    def program(self) -> Program:
+        _own, host, elsewhere = self.members
+        quick = {**self._script(0), "out": "plain", "open": False, "crash": 0, "us": CALL_US}
+        options = {
+            "placement": {"CPU": 10000},
+            "where": ["DEFAULT", host, False, {}],
+        }
+        handle = yield from self.create_actor(quick, [], options)
+        script = {**quick, "actors": [handle] * (CALLS // 2)}
+        (ref,) = yield from self.submit(f"on:{elsewhere.hex()}", script)
+        yield from self._check(Held(ref, want(script, [])))
+
+
+class LostWays(NodesSimulation):
+    """Three nodes, of which two lose their link now and then."""
+
+    def run(self) -> None:
+        """Run to the end; raises AssertionError where something is wrong."""
+        self.add_head(None)
+        while len(self.world.members) < 3 or not self._all_joined():
+            self._step("the nodes do not find each other", READY_S)
+        self._start_drivers(early=False)
+        while not self.drivers[0].done:
+            self._step("the driver still waits")
+        self._settle()
+
+    def _start_drivers(self, *, early: bool) -> None:
+        world = self.world
+        members = sorted(world.members, key=lambda each: each is not self.head)
+        identity = process_id(self.head.process, b"d\0\0\1")
+        world.names[identity] = "driver"
+        nodes = [each.process for each in members]
+        self.drivers = [Caller(world, identity, steps=0, crashes=False, members=nodes, early=early)]
+        _head, one, other = members
+        world.losses.exposed.update((one.process, other.process))
+        for _ in range(world.rng.choice((1, 2))):
+            ways = world.rng.choice(
+                (((one, other),), ((other, one),), ((one, other), (other, one)))
+            )
+            for each, peer in ways:
+                delay_s = world.rng.uniform(0.01, 0.1)
+                world.after(delay_s, "fault", lambda e=each, p=peer: e.break_links(p.process))
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_every_call_has_its_outcome_and_runs_once(seed: int) -> None:
+    simulation = LostWays(Case(seed, 3, NO_FAULTS))
+    simulation.run()
+    lines = simulation.world.lines()
+    assert any(" loses " in line for line in lines), "no link has ended"
+    assert sum(" runs call " in line for line in lines) == CALLS
+    assert not any("REPLIES" in line and "ActorUna" in line for line in lines), "an answer was lost"

@@ -1,0 +1,132 @@
+"""What `await ref` waits for: how often the loop is called, and who is told when it ends.
+
+What    awaited() over a scripted client, whose outcomes come from another thread.
+Never   opens a socket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Callable
+from typing import Any, cast
+
+import pytest
+
+from zray.client.asyncio_futures import awaited
+
+
+class Client:
+    """One whose outcomes come when come() is called."""
+
+    def __init__(self) -> None:
+        self.waiting: list[Callable[[], None]] = []
+        self.send_soon: list[Callable[[Any], None]] = []
+        self.heard_of: list[int] = []
+        self.flushes = 0
+        self.closed = False
+
+    def is_ready(self, _key: int) -> bool:
+        return False
+
+    def when_ready(
+        self, _key: int, callback: Callable[[], None], *, send_soon: Callable[[Any], None]
+    ) -> bool:
+        self.waiting.append(callback)
+        self.send_soon.append(send_soon)
+        return False
+
+    def come(self) -> None:
+        """All outcomes come at once, in another thread."""
+        reader = threading.Thread(target=lambda: [callback() for callback in self.waiting])
+        reader.start()
+        reader.join()
+
+    def get_one(self, ref: Ref, _timeout_s: None) -> int:
+        return ref.key
+
+    def goes_on(self) -> None: ...
+
+    def send_unsent(self) -> None:
+        self.flushes += 1
+
+    def heard(self, key: int) -> None:
+        self.heard_of.append(key)
+
+
+class Ref:
+    """One of a client."""
+
+    def __init__(self, client: Client, key: int) -> None:
+        self.client, self.key = client, key
+
+
+def futures(client: Client, keys: range) -> list[asyncio.Future[Any]]:
+    """Await these in the running loop."""
+    return [awaited(cast("Any", Ref(client, key))) for key in keys]
+
+
+def test_the_loop_is_called_once_for_all_that_has_come(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        client, loop = Client(), asyncio.get_running_loop()
+        calls: list[Callable[..., object]] = []
+        call = loop.call_soon_threadsafe
+
+        def count(callback: Callable[..., object], *args: Any, **others: Any) -> asyncio.Handle:
+            calls.append(callback)
+            return call(callback, *args, **others)
+
+        monkeypatch.setattr(loop, "call_soon_threadsafe", count)
+        waiting = futures(client, range(100))
+        client.come()
+        assert await asyncio.gather(*waiting) == list(range(100))
+        assert len(calls) == 1
+
+    asyncio.run(main())
+
+
+def test_those_behind_an_interrupt_get_their_values_all_the_same() -> None:
+    client = Client()
+    interrupts = [KeyboardInterrupt()]
+
+    def goes_on() -> None:
+        if interrupts:
+            raise interrupts.pop()
+
+    client.goes_on = goes_on  # type: ignore[method-assign]
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+
+        async def begin() -> list[asyncio.Future[Any]]:
+            return futures(client, range(3))
+
+        _first, second, third = loop.run_until_complete(begin())
+        client.come()
+        with pytest.raises(KeyboardInterrupt):
+            loop.run_until_complete(third)
+        assert loop.run_until_complete(third) == 2
+        assert loop.run_until_complete(second) == 1
+
+
+def test_what_comes_for_a_loop_that_is_closed_counts_as_heard() -> None:
+    client = Client()
+
+    async def main() -> None:
+        futures(client, range(3))
+
+    asyncio.run(main())
+    client.come()
+    assert client.heard_of == [0, 1, 2]
+
+
+def test_what_many_submit_in_one_turn_of_the_loop_leaves_together() -> None:
+    async def main() -> None:
+        client = Client()
+        futures(client, range(3))
+        for send_soon in client.send_soon:
+            send_soon(client)
+        assert client.flushes == 0
+        await asyncio.sleep(0)
+        assert client.flushes == 1
+
+    asyncio.run(main())

@@ -1,0 +1,47 @@
+"""What workers print reaches whatever this program has for a stdout, or is let go."""
+
+from __future__ import annotations
+
+import io
+import sys
+
+from zray.client.driver_logs import driver_rules, write_lines
+from zray.protocol import messages
+
+
+def test_lines_go_to_the_stream_they_were_printed_to(capsys):
+    lines = [("f 7", False, "one"), ("f 7", True, "two"), ("g 8", False, "three")]
+    driver_rules()[messages.LOG](lines)
+    assert capsys.readouterr() == ("(f 7) one\n(g 8) three\n", "(f 7) two\n")
+
+
+def test_a_stream_that_cannot_show_a_character_shows_its_number():
+    stream = io.TextIOWrapper(io.BytesIO(), "ascii")
+    write_lines(stream, ["… and 2 more"])
+    assert stream.buffer.getvalue() == b"\\u2026 and 2 more\n"
+
+
+def test_a_reader_that_has_gone_is_no_error():
+    class Gone(io.StringIO):
+        def flush(self):
+            raise BrokenPipeError
+
+    closed = io.StringIO()
+    closed.close()
+    for stream in (Gone(), closed, None):
+        write_lines(stream, ["lost"])
+
+
+def test_any_object_that_can_write_is_a_stream(monkeypatch):
+    class Plain:
+        text = ""
+
+        def write(self, text):
+            self.text += text
+
+        def flush(self):
+            return
+
+    monkeypatch.setattr(sys, "stderr", Plain())
+    write_lines(sys.stderr, ["shown"])
+    assert sys.stderr.text == "shown\n"

@@ -1,0 +1,102 @@
+"""Notes of what was made of what, on their way to the node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from zray.client.lineage_reporter import Origins
+from zray.client.task_context import Execution, Place
+from zray.protocol import messages, outcome
+from zray.protocol.ids import object_id
+from zray.protocol.limits import EVENTS_LINGER_S, ORIGINS_CALLS_MAX, ORIGINS_UNSENT_MAX
+from zray.protocol.packing import packb, unpackb
+from zray.protocol.specs import TaskSpec
+from zray.session.batches import MODE_CALLS, TaskBatch, TaskClass
+
+CALLER = b"a-caller"
+
+
+class Client:
+    """Keeps what it is told."""
+
+    def __init__(self) -> None:
+        self.due: list[float] = []
+        self.sent: list[list[Any]] = []
+        self.dropped = 0
+
+    def due_in(self, seconds: float) -> None:
+        self.due.append(seconds)
+
+    def call(self, kind: int, *fields: Any) -> None:
+        assert kind == messages.ORIGINS
+        packed, dropped = fields
+        self.sent += unpackb(packed)
+        self.dropped += dropped
+
+
+def batch_of(first: int, *calls: bytes) -> TaskBatch:
+    task_class = TaskClass(2, TaskSpec(b"f", "f", {}, 1, 3))
+    return TaskBatch(task_class, first, len(calls), MODE_CALLS, packb(calls), [])
+
+
+@pytest.fixture
+def client() -> Client:
+    return Client()
+
+
+@pytest.fixture
+def origins(client: Client) -> Origins:
+    return Origins(client)
+
+
+def test_they_leave_together_half_a_second_after_the_first(
+    client: Client, origins: Origins
+) -> None:
+    origins.called(7, (b"actor", "add"), (3, b"another's"))
+    origins.leased(batch_of(8, b"arguments"))
+    assert client.due == [EVENTS_LINGER_S]
+    assert not client.sent
+    origins.send()
+    assert client.sent == [[7, [b"actor", "add"], [3, b"another's"]], [8, 2, packb([b"arguments"])]]
+    origins.send()
+    assert len(client.sent) == 2
+
+
+def test_a_run_that_goes_on_tells_of_what_it_has_submitted_since(
+    client: Client, origins: Origins
+) -> None:
+    run = Execution(CALLER, 5, "f", Place({}, []))
+    run.children = children = [11]
+    origins.submits(run, children)
+    children.append(12)
+    origins.send()
+    children.append(13)
+    origins.send()
+    run.number, run.children = 6, None  # The next one begins.
+    origins.send()
+    parent = object_id(CALLER, 5)
+    assert client.sent == [[parent, [11, 12]], [parent, [13]]]
+
+
+def test_what_is_too_much_is_left_out_and_counted(client: Client, origins: Origins) -> None:
+    for number in range(ORIGINS_CALLS_MAX):
+        assert not origins.is_crowded()
+        origins.called(number, "C", (1,))
+    assert origins.is_crowded()
+    for number in range(ORIGINS_UNSENT_MAX):
+        origins.leased(batch_of(number, b""))
+    origins.send()
+    assert len(client.sent) == ORIGINS_UNSENT_MAX
+    assert client.dropped == 1 + ORIGINS_CALLS_MAX
+
+
+def test_of_tasks_that_go_to_a_leased_worker_together_each_has_its_own_refs(
+    client: Client, origins: Origins
+) -> None:
+    one, other = (object_id(CALLER, number) for number in (1, 2))
+    calls = [outcome.holding([one], b"\x80."), b"\x80.", outcome.holding([other], b"\x80.")]
+    origins.leased(batch_of(8, *calls))
+    origins.send()
+    assert client.sent == [[8, 2, [one]], [10, 2, [other]]]

@@ -1,0 +1,53 @@
+"""Futures of concurrent.futures: who sends what they wait for.
+
+What    future_of() over a scripted client.
+Never   opens a socket.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+from zray.client.thread_futures import future_of
+
+
+class Client:
+    """One that counts when it sends, and whose outcomes come when it does."""
+
+    def __init__(self) -> None:
+        self.loop = None
+        self.background = self
+        self.armed = self.sent = 0
+        self.waiting: list[Callable[[], None]] = []
+
+    def when_ready(
+        self, _key: int, callback: Callable[[], None], *, send_soon: Callable[[Any], None]
+    ) -> bool:
+        self.waiting.append(callback)
+        send_soon(self)
+        return False
+
+    def arm(self) -> None:
+        self.armed += 1
+
+    def send_unsent(self) -> None:
+        self.sent += 1
+        waiting, self.waiting = self.waiting, []
+        for callback in waiting:
+            callback()
+
+    def goes_on(self) -> None: ...
+
+    def get_one(self, ref: Any, _timeout_s: None) -> int:
+        return int(ref.key)
+
+
+def test_many_futures_send_nothing_until_somebody_waits_for_one() -> None:
+    client = Client()
+    futures = [future_of(cast("Any", SimpleNamespace(client=client, key=key))) for key in range(9)]
+    assert (client.armed, client.sent) == (9, 0)
+    assert futures[3].result(20) == 3
+    assert client.sent >= 1
+    assert [future.result(20) for future in futures] == list(range(9))

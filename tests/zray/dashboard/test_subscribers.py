@@ -1,0 +1,162 @@
+"""Who looks at the page, and what that costs the node: nothing where nobody does.
+
+What    Viewers over a source that counts its questions, in an event loop.
+Never   opens a socket, or waits for a second: rounds are short here.
+"""
+
+import asyncio
+import json
+import threading
+
+import pytest
+
+from zray import errors
+from zray.dashboard import subscribers
+from zray.dashboard.subscribers import Viewers
+
+LIMIT_S = 10
+
+
+class Source:
+    """A node without anything, that may be made to stand still or to be gone."""
+
+    def __init__(self):
+        self.looks = self.closed = 0
+        self.goes_on = threading.Event()
+        self.goes_on.set()
+        self.error = None
+
+    def look(self):
+        self.looks += 1
+        self.goes_on.wait(LIMIT_S)
+        if self.error is not None:
+            raise self.error
+        empty = {"rows": [], "is_truncated": False}
+        return {
+            "status": {"nodes": [], "status_of": {}, "problems": [f"look {self.looks}"]},
+            "events": {"by_node": {}, "left_out": 0},
+            "live": {"counts": [], "oldest": []},
+            **{"actor_counts": [], "error_counts": []},
+            **dict.fromkeys(("functions", "errors", "running"), empty),
+            "workers": {**empty, "count": 0},
+            **dict.fromkeys(("actors", "objects"), empty),
+        }
+
+    def why(self, _identity):
+        raise AssertionError("nothing waits")
+
+    def close(self):
+        self.closed += 1
+
+
+@pytest.fixture(autouse=True)
+def short_rounds(monkeypatch):
+    monkeypatch.setattr(subscribers, "ROUND_S", 0.001)
+    monkeypatch.setattr(subscribers, "SILENT_S", 0.01)
+
+
+def read(event):
+    assert event.startswith(b"data: ")
+    assert event.endswith(b"\n\n")
+    return json.loads(event[6:])
+
+
+def within_limit(story):
+    asyncio.run(asyncio.wait_for(story(), LIMIT_S))
+
+
+def test_nobody_looks_and_nothing_is_asked():
+    source = Source()
+
+    async def story():
+        seen = Viewers(source)
+        assert source.looks == 0
+        messages = seen.messages()
+        first, second = read(await anext(messages)), read(await anext(messages))
+        assert "all_spans" in first, "who comes new gets all of it"
+        assert "functions" in first
+        assert "functions" not in second, "it has not changed"
+        assert second["problems"] != first["problems"]
+        await messages.aclose()
+        while not source.closed:
+            await asyncio.sleep(0)
+        asked = source.looks
+        for _turn in range(100):
+            await asyncio.sleep(0)
+        assert source.looks == asked
+        again = seen.messages()
+        assert "all_spans" in read(await anext(again)), "it begins anew"
+        await again.aclose()
+
+    within_limit(story)
+
+
+def test_who_looks_is_let_go_when_the_page_ends():
+    async def story():
+        seen = Viewers(Source())
+        quick, slow = seen.messages(), seen.messages()
+        await asyncio.gather(anext(quick), anext(slow))
+        for _message in range(10):
+            await anext(quick)
+        seen.end()
+        assert len([message async for message in quick]) <= 4
+        assert len([message async for message in slow]) == 3, "its last one makes room for the end"
+
+    within_limit(story)
+
+
+def test_a_round_is_for_all_and_a_slow_reader_misses_some_and_then_gets_all_again():
+    source = Source()
+
+    async def story():
+        seen = Viewers(source)
+        quick, slow = seen.messages(), seen.messages()
+        await asyncio.gather(anext(quick), anext(slow))
+        before = source.looks
+        for _message in range(10):
+            await anext(quick)
+        assert source.looks - before <= 11, "one round for both"
+        kinds = ["all_spans" in read(await anext(slow)) for _message in range(6)]
+        assert kinds == [False] * 4 + [True, False], "four were kept for it, then it was behind"
+        await quick.aclose()
+        await slow.aclose()
+
+    within_limit(story)
+
+
+def test_a_node_that_stands_still_or_is_gone_is_told_of_until_it_answers():
+    source = Source()
+
+    async def story():
+        messages = Viewers(source).messages()
+        await anext(messages)
+        source.goes_on.clear()
+        while "lost" not in (message := read(await anext(messages))):
+            pass
+        assert "has not answered" in message["lost"]
+        source.goes_on.set()
+        while "lost" in read(await anext(messages)):
+            pass
+        source.error = errors.NodeDiedError("it has ended")
+        while "lost" not in (message := read(await anext(messages))):
+            pass
+        assert message["lost"] == "it has ended"
+        source.error = None
+        while "lost" in read(await anext(messages)):
+            pass
+        await messages.aclose()
+
+    within_limit(story)
+
+
+def test_a_node_that_stood_still_for_long_is_asked_again_soon(monkeypatch):
+    monkeypatch.setattr(subscribers, "_SHARE", 1e-9)  # As if it had been days.
+    monkeypatch.setattr(subscribers, "REST_S_MAX", 0.001)
+
+    async def story():
+        messages = Viewers(Source()).messages()
+        for _round in range(3):
+            await anext(messages)
+        await messages.aclose()
+
+    within_limit(story)

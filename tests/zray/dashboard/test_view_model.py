@@ -1,0 +1,167 @@
+"""What the page shows, from answers of a node that are made up.
+
+What    Picture and Spans: sums, rates, reasons, bounds; what a browser gets of a huge cluster.
+Never   asks a node.
+"""
+
+import json
+
+import pytest
+
+from zray.dashboard.poller import ERRORS_MAX, ROWS_MAX
+from zray.dashboard.spans import KEPT_S, Spans
+from zray.dashboard.view_model import FUNCTIONS_MAX, Picture
+
+NODE, WORKER = "aa00000000000000", "aa00000000000001"
+
+
+def rows(*found, is_cut=False):
+    return {"rows": list(found), "is_truncated": is_cut}
+
+
+def node(identity=NODE, **more):
+    return {
+        **{"node_id": identity, "node_name": "box", "state": "ALIVE", "state_message": ""},
+        **{"resources_total": {"CPU": 4.0}, "resources_available": {"CPU": 1.0}},
+        **{"cpu_busy_s": 10.0, "cpu_count": 4, "memory_used_bytes": 1, "memory_total_bytes": 4},
+        **more,
+    }
+
+
+def function(name, ran, failed=0, busy_s=1.0):
+    return {"name": name, "type": "NORMAL_TASK", "ran": ran, "failed": failed, "busy_s": busy_s}
+
+
+def ran(at, took=0.5, **more):
+    fields = {"worker": WORKER, "function": "f", "started_at": at, "duration_s": took, "count": 1}
+    return {"kind": "task_executed", "time": at, "fields": {**fields, "failed": False, **more}}
+
+
+@pytest.fixture
+def found():
+    store = {"used_bytes": 5, "capacity_bytes": 9}
+    status = {"nodes": [node()], "status_of": {NODE: {"store": store}}, "problems": []}
+    return {
+        "status": status,
+        "events": {"by_node": {NODE: []}, "left_out": 0},
+        "functions": rows(),
+        "errors": rows(),
+        "error_counts": [],
+        "live": {"counts": [], "oldest": []},
+        "running": rows(),
+        "workers": {**rows(), "count": 0},
+        "actors": rows(),
+        "actor_counts": [],
+        "objects": rows(),
+    }
+
+
+def test_a_function_has_what_ended_what_runs_and_what_waits(found):
+    found["functions"] = rows(function("f", 10, 2, 5.0))
+    found["live"] = {
+        "counts": [
+            [["f", "NORMAL_TASK", "RUNNING"], 1],
+            [["f", "NORMAL_TASK", "PENDING_NODE_ASSIGNMENT"], 6],
+            [["g", "NORMAL_TASK", "PENDING_ARGS_AVAIL"], 1],
+        ],
+        "oldest": [[1000, "1"], [2000, "2"], [None, "3"]],
+    }
+    sections, _spans = Picture().sections(found, 10.0)
+    first, second = sections["functions"]["rows"]
+    assert first == {
+        **{"name": "f", "done": 10, "running": 1, "waiting": 6, "failed": 2, "busy_s": 5.0}
+    }
+    assert (second["name"], second["waiting"]) == ("g", 1)
+
+
+def test_rates_and_shares_come_from_two_rounds(found):
+    picture = Picture()
+    found["functions"] = rows(function("f", 100))
+    sections, _spans = picture.sections(found, 10.0)
+    assert picture.past[-1]["rate"] is None
+    assert sections["nodes"]["rows"][0]["cpu"] is None
+    found["functions"] = rows(function("f", 300))
+    found["status"]["nodes"] = [node(cpu_busy_s=14.0)]
+    sections, _spans = picture.sections(found, 12.0)
+    assert picture.past[-1]["rate"] == 100.0
+    assert sections["nodes"]["rows"][0]["cpu"] == 0.5, "4 s of 2 s on 4 CPUs"
+    assert (picture.past[-1]["cpus"], picture.past[-1]["memory"]) == (3.0, 5)
+
+
+def test_who_waits_for_long_is_asked_about_and_has_a_reason(found):
+    picture = Picture()
+    found["live"] = {
+        "counts": [[["f", "NORMAL_TASK", "PENDING_NODE_ASSIGNMENT"], 3]],
+        "oldest": [[5000, "id of f"]],
+    }
+    assert picture.wonders(found, 6.0) == [], "a second is not long"
+    assert picture.wonders(found, 9.0) == [("f", "id of f")]
+    text = "queued at node aa: it needs 1 license"
+    step = {"depth": 0, "id": "", "state": "PENDING", "kind": "task", "name": "f", "text": text}
+    picture.explained("f", [step], 9.0)
+    assert picture.wonders(found, 10.0) == [], "it is not asked about in every round"
+    (row,) = picture.sections(found, 10.0)[0]["waiting"]
+    assert (row["name"], row["count"], row["since"]) == ("f", 3, 5.0)
+    assert row["because"] == "it needs 1 license"
+    assert row["steps"] == [{"depth": 0, "what": "task f PENDING", "text": text}]
+
+
+def test_errors_of_the_last_minute_are_counted_and_older_ones_are_not(found):
+    picture = Picture()
+    error, group = {"count": 5, "last_time_ms": 1_000}, ["RAISED", "f", "ValueError"]
+    found |= {"errors": rows(error), "error_counts": [[group, 5]]}
+    picture.sections(found, 200.0)
+    assert picture.past[-1]["errors"] == 0
+    found |= {"errors": rows({"count": 9, "last_time_ms": 256_000}), "error_counts": [[group, 9]]}
+    picture.sections(found, 256.0)
+    assert picture.past[-1]["errors"] == 4
+    # One of a kind that was not among the newest rows until now, and had been raised often.
+    found["errors"] = rows({"count": 900, "last_time_ms": 257_000}, is_cut=True)
+    found["error_counts"] = [[group, 10]]
+    picture.sections(found, 257.0)
+    assert picture.past[-1]["errors"] == 5
+
+
+def test_what_was_seen_before_a_pause_is_not_of_the_last_minute(found):
+    picture = Picture()
+    waits = [["f", "NORMAL_TASK", "PENDING_ARGS_AVAIL"], 1]
+    found["live"] = {"counts": [waits], "oldest": [[None, "1"]]}
+    found["functions"] = rows(function("f", 10))
+    picture.sections(found, 1000.0)
+    found |= {"functions": rows(function("f", 9000)), "error_counts": [[["RAISED", "f", "E"], 7]]}
+    assert picture.wonders(found, 5000.0) == [], "another one waits by now"
+    picture.sections(found, 5000.0)
+    (last,) = picture.past
+    assert (last["rate"], last["errors"]) == (None, 0)
+
+
+def test_spans_are_by_one_clock_and_old_ones_go():
+    spans = Spans()
+    new = spans.took({NODE: [ran(103.0)], "bb": [ran(100.0, failed=True)]}, {NODE: 4.0})
+    assert [(span[2], span[5]) for span in new] == [(99.0, 0), (100.0, 1)]
+    assert spans.took({NODE: [{"kind": "task_executed", "time": 1.0, "fields": {}}]}, {}) == []
+    spans.forget(99.6 + KEPT_S)
+    assert len(spans.kept) == 1
+
+
+def test_a_message_of_a_huge_cluster_is_below_a_mebibyte_and_its_counts_are_whole(found):
+    found["status"]["nodes"] = [node(f"{number:016x}") for number in range(1000)]
+    found["status"]["status_of"] = {}
+    found["functions"] = rows(*(function("f" * 100 + str(n), n) for n in range(5000)))
+    found["actor_counts"] = [[["Actor", "ALIVE"], 99_000], [["Other", "ALIVE"], 1_000]]
+    actor = dict.fromkeys(("actor_id", "class_name", "name", "worker_id"), "x" * 32)
+    actor |= {"state": "ALIVE", "pid": 1, "num_restarts": 0}
+    found["actors"] = rows(*[actor] * ROWS_MAX, is_cut=True)
+    error = {"count": 1, "last_time_ms": 1, "traceback": "t" * 4096, "message": "m" * 1000}
+    found["errors"] = rows(*[error] * ERRORS_MAX, is_cut=True)
+    worker = dict.fromkeys(("worker_id", "node_id", "state", "runs"), "x" * 16)
+    worker |= {"pid": 1, "cpu_s": 1.0, "memory_bytes": 1}
+    found["workers"] = {**rows(*[worker] * ROWS_MAX, is_cut=True), "count": 4000}
+    found["events"]["by_node"] = {NODE: [ran(9.0)] * 2000}
+    sections, spans = Picture().sections(found, 10.0)
+    assert sections["functions"]["count"] == 5000
+    assert len(sections["functions"]["rows"]) == FUNCTIONS_MAX
+    assert sections["actors"]["states"] == {"ALIVE": 100_000}
+    assert sections["nodes"]["count"] == 1000
+    assert sections["workers"]["count"] == 4000
+    assert len(json.dumps([sections, spans])) < 1 << 20

@@ -1,0 +1,70 @@
+"""Freed memory stays with the process: the next block of its size costs no page faults.
+
+What    A program of its own, which counts its faults.
+"""
+
+from __future__ import annotations
+
+import platform
+import subprocess
+import sys
+
+import pytest
+
+PROGRAM = """
+import resource, sys
+if sys.argv[1] == "keep":
+    from zray.host.malloc_tuning import keep_freed_memory
+    keep_freed_memory(128 << 20)
+
+def faults():
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+
+def fill(count):
+    return [b"x" * 300_000 for _ in range(count)]
+
+for count in 20, 400:
+    fill(count)
+    before = faults()
+    for _ in range(3):
+        fill(count)
+    print(faults() - before)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it is glibc that learns")
+def test_blocks_are_used_again_without_faults() -> None:
+    kept, given_back = (
+        [
+            int(line)
+            for line in subprocess.run(
+                [sys.executable, "-c", PROGRAM, how], capture_output=True, check=True
+            ).stdout.split()
+        ]
+        for how in ("keep", "not")
+    )
+    assert kept[0] * 10 < given_back[0]
+    assert kept[1] * 10 < given_back[1], "120 MB stay as well where so much is to be kept"
+
+
+THREAD = """
+import threading
+from pathlib import Path
+from zray.host.malloc_tuning import keep_freed_memory
+
+def fill():
+    return len([b"x" * 300_000 for _ in range(1500)])
+
+keep_freed_memory(1 << 30)
+thread = threading.Thread(target=fill)
+thread.start()
+thread.join()
+print(int(Path("/proc/self/statm").read_text().split()[1]) * 4096)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="others have no heaps of 64 MB")
+def test_what_a_thread_has_freed_goes_back() -> None:
+    command = [sys.executable, "-c", THREAD]
+    used_bytes = int(subprocess.run(command, capture_output=True, check=True).stdout)
+    assert used_bytes < 300 << 20, "it had 450 MB"

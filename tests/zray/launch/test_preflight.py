@@ -1,0 +1,88 @@
+"""What a program has done to its process before init(): mended, or told of in a line.
+
+What    Programs of their own, since they close their streams and fill their tables of files.
+Never   starts a node.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import textwrap
+from types import SimpleNamespace
+
+import pytest
+
+from zray import errors
+from zray.launch import preflight
+
+
+def _run(program: str) -> str:
+    """Run a program that tells what it has found by its exit; returns its stderr."""
+    done = subprocess.run(
+        [sys.executable, "-c", textwrap.dedent(program)],
+        capture_output=True,
+        text=True,
+        timeout=30,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stderr
+
+
+def test_closed_standard_streams_lead_nowhere() -> None:
+    _run(
+        """
+        import os
+        from zray.launch.preflight import open_standard_streams
+        os.close(0)
+        os.close(2)
+        open_standard_streams()
+        nowhere = os.stat(os.devnull).st_rdev
+        os._exit([os.fstat(each).st_rdev == nowhere for each in range(3)] != [True, False, True])
+        """
+    )
+
+
+def test_a_table_of_files_that_is_nearly_full_is_told_of_in_numbers() -> None:
+    said = _run(
+        """
+        import resource, sys
+        from zray import errors
+        from zray.launch.preflight import refuse_full_table
+        refuse_full_table()
+        resource.setrlimit(resource.RLIMIT_NOFILE, (60, 60))
+        held = [open("/dev/null") for _ in range(20)]
+        try:
+            refuse_full_table()
+        except errors.NodeStartError as error:
+            print(error, file=sys.stderr)
+        """
+    )
+    assert "may have 60" in said
+    assert "ulimit -n" in said
+
+
+@pytest.mark.parametrize("patched", ["threading", "select"])
+def test_threads_of_gevent_are_refused_by_name(
+    monkeypatch: pytest.MonkeyPatch, patched: str
+) -> None:
+    gevent = SimpleNamespace(is_module_patched=lambda name: name == patched)
+    monkeypatch.setitem(sys.modules, "gevent.monkey", gevent)
+    with pytest.raises(errors.NodeStartError, match="gevent"):
+        preflight.refuse_green_threads()
+
+
+def test_gevent_that_has_patched_neither_threads_nor_polls_is_welcome(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    gevent = SimpleNamespace(is_module_patched=lambda name: name == "socket")
+    monkeypatch.setitem(sys.modules, "gevent.monkey", gevent)
+    preflight.refuse_green_threads()
+
+
+def test_threads_of_eventlet_are_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    eventlet = SimpleNamespace(is_monkey_patched=lambda name: name == "thread")
+    monkeypatch.setitem(sys.modules, "eventlet.patcher", eventlet)
+    with pytest.raises(errors.NodeStartError, match="eventlet"):
+        preflight.refuse_green_threads()

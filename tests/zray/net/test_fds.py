@@ -1,0 +1,61 @@
+"""Descriptors beyond the thousandth, and those that a forked child gives up.
+
+What    Real files and pipes of this process and a child of its.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import resource
+
+import pytest
+
+from zray.net.fds import leave_to_parent
+from zray.net.poller import is_readable
+from zray.store.segment import memory_file
+
+
+def _is_of(descriptor: int, file: int) -> bool:
+    """Whether two descriptors are of one file; one may be closed by now."""
+    try:
+        return os.path.sameopenfile(descriptor, file)
+    except OSError:
+        return False
+
+
+def test_a_forked_child_gives_up_a_file_by_all_its_numbers() -> None:
+    file = memory_file()
+    os.ftruncate(file, mmap.PAGESIZE)
+    mapping = mmap.mmap(file, mmap.PAGESIZE)  # It has a descriptor of its own.
+    numbers = [each for each in map(int, os.listdir("/proc/self/fd")) if _is_of(each, file)]
+    assert len(numbers) == 2
+    mapping[:1] = b"x"
+    read, write = os.pipe()
+    child = os.fork()
+    if child == 0:
+        leave_to_parent([file])
+        targets = [os.readlink(f"/proc/self/fd/{each}") for each in numbers]
+        os.write(write, b" ".join([mapping[:1], *map(os.fsencode, targets)]))
+        os._exit(0)
+    os.waitpid(child, 0)
+    told = os.read(read, 4096)
+    for descriptor in (file, read, write):
+        os.close(descriptor)
+    mapping.close()
+    assert told == b"x /dev/null /dev/null", "the memory is readable, and the numbers are taken"
+
+
+def test_a_descriptor_of_any_number_can_be_waited_for() -> None:
+    if resource.getrlimit(resource.RLIMIT_NOFILE)[0] <= 1500:
+        pytest.skip("this process may not have so many files")
+    read, write = os.pipe()
+    os.dup2(read, 1500)
+    assert not is_readable(1500, 0.0)
+    os.write(write, b"x")
+    assert is_readable(1500, 5.0)
+    os.read(read, 1)
+    os.close(write)
+    assert is_readable(1500, 5.0), "its end is something to read"
+    os.close(read)
+    os.close(1500)

@@ -1,0 +1,97 @@
+"""The port of a gateway: whose keys open it.
+
+What    A ClientPort on loopback, and DEALERs with keys as programs without zray have them.
+"""
+
+from __future__ import annotations
+
+import select
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import zmq
+
+from tests.waiting import wait_until
+from tests.zray.net.link_ends import key_of_caller
+from zray.net.curve import ClusterKeys, KeyPair, Role, make_pair, secure_client
+from zray.net.gateway_router import ClientPort
+
+
+class Door:
+    """A ClientPort, read whenever it has something."""
+
+    def __init__(self, keys: ClusterKeys) -> None:
+        self.port = ClientPort(keys, "tcp://127.0.0.1:0")
+        self.messages: list[list[bytes]] = []
+        self._context: zmq.Context[Any] = zmq.Context()
+        self._clients: list[zmq.Socket[bytes]] = []
+
+    def says(self, pair: KeyPair, text: bytes) -> None:
+        """Somebody new connects with a key, and sends a message."""
+        client = self._context.socket(zmq.DEALER)
+        self._clients.append(client)  # Who is not referred to is closed.
+        client.setsockopt(zmq.LINGER, 0)
+        secure_client(client, pair, self.port.server_key.encode())
+        client.connect(self.port.address)
+        client.send(text)
+
+    def until(self, condition: Callable[[], Any]) -> None:
+        def turned() -> Any:
+            select.select(self.port.descriptors, (), (), 0.01)
+            self.port.serve()
+            self.messages += self.port.receive(16)
+            self.port.sweep()
+            return condition()
+
+        wait_until(turned)
+
+    def close(self) -> None:
+        self._context.destroy(0)
+        self.port.close()
+
+
+@pytest.fixture
+def keys(tmp_path: Path) -> ClusterKeys:
+    return ClusterKeys.create(str(tmp_path / "keys"))
+
+
+@pytest.fixture
+def door(keys: ClusterKeys) -> Iterator[Door]:
+    made = Door(keys)
+    yield made
+    made.close()
+
+
+def test_callers_and_members_come_in_and_the_port_knows_whose_key_it_was(
+    door: Door, keys: ClusterKeys, tmp_path: Path
+):
+    door.says(make_pair(), b"stranger")
+    door.says(key_of_caller(keys.issue_caller("shop", str(tmp_path / "shop"))), b"caller")
+    door.says(keys.pair(Role.NODE), b"node")
+    door.until(lambda: len(door.messages) == 2)
+    said = {routing_id: text for routing_id, text in door.messages}
+    assert {said[who]: member for who, member in door.port.joined} == {
+        b"caller": "shop",
+        b"node": "head",
+    }
+
+
+def test_a_caller_whose_key_is_revoked_is_cut(door: Door, keys: ClusterKeys, tmp_path: Path):
+    for name in ("one", "two"):
+        door.says(key_of_caller(keys.issue_caller(name, str(tmp_path / name))), name.encode())
+    door.until(lambda: len(door.messages) == 2)
+    keys.revoke("one")
+    door.until(lambda: door.port.left)
+    said = {routing_id: text for routing_id, text in door.messages}
+    assert [said[each] for each in door.port.left] == [b"one"]
+
+
+def test_a_gateway_with_a_key_of_its_own_shows_that_one(keys: ClusterKeys, tmp_path: Path):
+    web = keys.issue("web", Role.GATEWAY, str(tmp_path / "web"))
+    door = Door(web)
+    try:
+        assert door.port.server_key.encode() == web.pair(Role.GATEWAY).public
+    finally:
+        door.close()

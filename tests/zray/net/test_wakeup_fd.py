@@ -1,0 +1,56 @@
+"""A wake that is closed while other threads set it.
+
+What    A real descriptor, and the files that get its number after it.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+
+from zray.net.poller import is_readable
+from zray.net.wakeup_fd import Wake
+
+
+def test_it_is_readable_from_set_to_clear() -> None:
+    wake = Wake()
+    assert not is_readable(wake.fileno(), 0.0)
+    wake.set()
+    wake.set()
+    assert is_readable(wake.fileno(), 5.0)
+    wake.clear()
+    assert not is_readable(wake.fileno(), 0.0)
+    wake.close()
+    wake.set()
+    wake.clear()
+    assert wake.fileno() == -1
+
+
+def test_who_sets_it_as_it_is_closed_writes_to_nobodys_file(tmp_path) -> None:
+    wakes = [Wake() for _ in range(300)]
+    failed: list[BaseException] = []
+    at = 0
+
+    def set_all() -> None:
+        try:
+            while at < len(wakes):
+                wakes[at].set()
+        except IndexError:
+            return  # The last one was closed between the two looks.
+        except OSError as error:
+            failed.append(error)
+
+    setters = [threading.Thread(target=set_all) for _ in range(4)]
+    for setter in setters:
+        setter.start()
+    files = []
+    while at < len(wakes):
+        wakes[at].close()
+        files.append(os.open(tmp_path / str(at), os.O_CREAT | os.O_WRONLY))
+        at += 1
+    for setter in setters:
+        setter.join()
+    assert not failed
+    assert sum(os.fstat(file).st_size for file in files) == 0
+    for file in files:
+        os.close(file)

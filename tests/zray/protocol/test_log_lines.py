@@ -1,0 +1,25 @@
+"""Names of lines: put before a text and taken off again.
+
+What    named() and split().
+Never   prints.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from zray.protocol.log_lines import named, split
+
+
+@pytest.mark.parametrize("text", ["", "words", "\x1f", "\x1ea\x1fb"])
+def test_a_line_is_split_into_its_name_and_its_text(text: str) -> None:
+    assert split(named("f") + text) == ("f", text)
+
+
+@pytest.mark.parametrize("line", ["", "words", "\x1ewithout an end", "\x1f"])
+def test_a_line_without_a_name_stays_as_it_is(line: str) -> None:
+    assert split(line) == ("", line)
+
+
+def test_a_name_cannot_end_the_line_or_itself() -> None:
+    assert split(named("a\nb\x1fc\x1e") + "text") == ("a b c", "text")

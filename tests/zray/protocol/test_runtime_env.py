@@ -1,0 +1,39 @@
+"""A runtime_env as text among the variables of a process."""
+
+import math
+
+import pytest
+
+from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE, merged, parts_of, setup_s
+
+
+def test_variables_add_up_and_other_parts_replace_each_other():
+    first = merged({"A": "1"}, {"env_vars": {"B": "2"}, "pip": {"packages": ["x"]}})
+    second = merged(first, {"env_vars": {"A": "3"}, "working_dir": "files:ab:cd"})
+    assert {name: second[name] for name in "AB"} == {"A": "3", "B": "2"}
+    assert parts_of(second) == {"pip": {"packages": ["x"]}, "working_dir": "files:ab:cd"}
+    third = merged(second, {"uv": {"packages": ["y"]}})
+    assert parts_of(third) == {"uv": {"packages": ["y"]}, "working_dir": "files:ab:cd"}
+
+
+def test_variables_alone_need_no_more_than_themselves():
+    assert merged({"A": "1"}, {"env_vars": {"B": "2"}}) == {"A": "1", "B": "2"}
+    assert parts_of({"A": "1"}) == {}
+
+
+@pytest.mark.parametrize(
+    ("parts", "seconds"),
+    [
+        ({"working_dir": "files:ab:cd"}, 0),
+        ({"pip": {"packages": ["x"]}}, 600),
+        ({"pip": {"packages": ["x"]}, "config": {"setup_timeout_seconds": 7}}, 7),
+        ({"pip": {"packages": ["x"]}, "config": {"setup_timeout_seconds": -1}}, math.inf),
+    ],
+)
+def test_packages_may_take_their_time(parts, seconds):
+    assert setup_s(merged({}, parts)) == seconds
+
+
+@pytest.mark.parametrize("text", ["", "{", "7", "null", '["pip"]', '{"pip": 1, "config": 2}'])
+def test_text_that_makes_no_sense_stops_no_node(text):
+    assert setup_s({ENVIRONMENT_VARIABLE: text}) == 0

@@ -1,0 +1,146 @@
+"""Functions made anew share their code, and each gives what it would have given alone."""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from collections.abc import Iterator
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+import pytest
+
+from zray.serialization import sources
+from zray.serialization.closure_tasks import Families
+from zray.serialization.functions import export, load
+
+PROGRAM = """
+SCALE = 2
+TABLE = [1]
+
+def scaled(x):
+    return x * SCALE
+
+def adding(i):
+    return lambda x, more=0: x + i + more
+
+def by_default(i):
+    return lambda x, i=i: x + i
+
+def of_a_global():
+    return lambda x: x + SCALE
+
+def of_a_called_one():
+    return lambda x: scaled(x)
+
+def counting():
+    count = 0
+    def next_one(x):
+        nonlocal count
+        count += 1
+        return count
+    return next_one
+
+def of_a_list():
+    return lambda x: TABLE[0]
+
+def of_a_table(table):
+    return lambda x: table[x]
+
+def named(name):
+    def one(x):
+        return one.__name__
+    one.__name__ = name
+    return one
+"""
+
+
+@pytest.fixture(autouse=True)
+def session() -> Iterator[None]:
+    code: dict[bytes, bytes] = {}
+    runtime = SimpleNamespace(put_code=code.__setitem__, fetch_code=code.__getitem__)
+    sources.set_current(lambda: runtime)
+    yield
+    sources.set_current(lambda: None)
+
+
+@pytest.fixture
+def program() -> dict[str, Any]:
+    namespace: dict[str, Any] = {"__name__": "__main__"}
+    exec(compile(PROGRAM, "<string>", "exec"), namespace)
+    return namespace
+
+
+def result(families: Families, function: Any, *args: Any) -> tuple[bytes, Any]:
+    """Return the id of the code that is sent, and what a worker makes of a call."""
+    found = families.find(function)
+    code, values = (function, ()) if found is None else (found[0].function, found[1])
+    identity, data, _refs = export(code)
+    return identity, load(data)(*pickle.loads(pickle.dumps(values)), *args)
+
+
+@pytest.mark.parametrize("make", ["adding", "by_default"])
+def test_functions_of_one_line_share_their_code(program, make):
+    families = Families()
+    results = [result(families, program[make](item), 10) for item in range(5)]
+    assert [value for _code, value in results] == [10, 11, 12, 13, 14]
+    assert len({code for code, _value in results[1:]}) == 1
+
+
+def test_defaults_may_be_given_by_position(program):
+    families = Families()
+    assert [result(families, program["adding"](1), 10, 5)[1] for _ in range(3)] == [16] * 3
+
+
+def test_global_variables_are_what_they_were_when_the_function_was_sent(program):
+    families = Families()
+    for scale in range(6):
+        program["SCALE"] = scale
+        assert result(families, program["of_a_global"](), 10)[1] == 10 + scale
+        assert result(families, program["of_a_called_one"](), 10)[1] == 10 * scale
+
+
+def test_each_function_has_its_own_name_and_data(program):
+    families = Families()
+    assert [result(families, program["named"](name), 0)[1] for name in "abc"] == list("abc")
+    for item in range(3):
+        program["TABLE"][0] = item
+        assert result(families, program["of_a_list"](), 0)[1] == item
+        assert result(families, program["of_a_table"]([item]), 0)[1] == item
+
+
+def test_the_state_of_one_function_persists_between_its_calls(program):
+    families = Families()
+    families.find(program["counting"]())
+    family, values = families.find(program["counting"]())
+    first = family.function(*values, 0)
+    assert family.function(*values, 0) == first + 1
+
+
+def test_a_function_that_captures_much_is_exported(program):
+    families = Families()
+    assert [families.find(program["of_a_table"](bytes(5000))) for _ in range(3)] == [None] * 3
+
+
+def test_one_that_readers_import_stands_for_no_other(monkeypatch):
+    module = ModuleType("some_module")
+    monkeypatch.setitem(sys.modules, "some_module", module)
+    made = []
+    for _ in range(2):  # As importlib.reload() does.
+        exec(compile("def scaled(x, by=2): return x * by", "some_module.py", "exec"), vars(module))
+        made.append(vars(module)["scaled"])
+    families = Families()
+    found = [families.find(each) for each in (made[1], made[1], made[0])]
+    assert found[1] is not None
+    assert found[1][0].function is made[1]
+    assert found[2] is None
+
+
+def test_equal_code_of_another_program_is_not_taken_for_it(program):
+    other: dict[str, Any] = {"__name__": "__main__"}
+    exec(compile(PROGRAM, "<string>", "exec"), other)
+    program["TABLE"], families = 1, Families()
+    other["SCALE"] = 5
+    for _ in range(3):
+        assert result(families, program["of_a_called_one"](), 10)[1] == 20
+        assert result(families, other["of_a_called_one"](), 10)[1] == 50

@@ -1,0 +1,98 @@
+"""What a session says of its objects, tasks and calls to people who ask what waits.
+
+What    account.about() and account.held() in each state that a task or call passes through.
+Never   opens a socket.
+"""
+
+from tests.argument_records import record
+from zray.protocol import outcome
+from zray.protocol.ids import object_id
+from zray.protocol.specs import TaskSpec
+from zray.session import debug_state
+from zray.session.routes import ALIVE, ActorCall
+from zray.session.session import Session
+
+PROCESS, NODE, WORKER = b"process1", b"node----", b"worker-1"
+ACTOR = object_id(PROCESS, 900)
+SPEC = [b"hash", "work", {}, 1, 3, None, 0, {}, 0]
+
+
+def new_session():
+    session = Session(PROCESS, NODE, lambda _what, _reason: b"")
+    task_class = session.tasks.declare(TaskSpec(*SPEC))
+    return session, task_class
+
+
+def about(session, number):
+    return debug_state.about(session, object_id(PROCESS, number))
+
+
+def test_a_task_is_gathered_then_the_nodes_then_ready():
+    session, task_class = new_session()
+    number = session.tasks.submit(task_class, b"", None)
+    assert about(session, number) == {"state": "GATHERING", "name": "work"}
+    session.flush()
+    assert about(session, number) == {"state": "SUBMITTED", "name": "work", "first": number}
+    session.tasks.results_arrived(number, 0, 1, [b"\x80value"], False)
+    assert about(session, number) == {"state": "READY", "how": "a value"}
+    session.results[number] = outcome.error(b"")
+    assert about(session, number)["how"] == "error"
+
+
+def test_a_task_without_its_arguments_names_them():
+    session, task_class = new_session()
+    awaited = session.tasks.submit(task_class, b"", None)
+    session.flush()
+    session.resolver.clock = lambda: 5.0
+    number = session.resolver.submit_task(task_class, record(), {awaited: [0]}, None)
+    session.resolver.clock = lambda: 7.5
+    waits_for = [object_id(PROCESS, awaited)]
+    said = {"name": "work", "actor": b"", "since_s": 2.5, "waits_for": waits_for}
+    assert about(session, number) == {"state": "HELD", **said}
+    assert debug_state.held(session, 10) == [
+        {"task": object_id(PROCESS, number), "count": 1, **said}
+    ]
+    session.tasks.results_arrived(awaited, 0, 1, [b"\x80value"], False)
+    session.after_arrival()
+    assert debug_state.held(session, 10) == []
+    assert about(session, number)["state"] == "SUBMITTED"
+
+
+def test_of_many_that_wait_a_bounded_number_is_named_and_all_are_counted():
+    session, task_class = new_session()
+    awaited = session.tasks.submit(task_class, b"", None)
+    session.flush()
+    for _ in range(5):
+        session.resolver.submit_task(task_class, record(), {awaited: [0]}, None)
+    assert [row["count"] for row in debug_state.held(session, 3)] == [1, 1, 1, 2]
+
+
+def call(session, route, arguments=b""):
+    number = session.tasks.take_numbers()
+    session.actors.call(route, ActorCall(number, "rest@group", 1, arguments, None, 0))
+    return number
+
+
+def test_a_call_waits_for_its_actors_place_and_then_is_at_its_worker():
+    session, _task_class = new_session()
+    route = session.actors.route(ACTOR)
+    first, second = call(session, route), call(session, route)
+    assert about(session, first) == {"state": "WAITS_FOR_ACTOR", "name": "rest", "actor": ACTOR}
+    session.actors.state_changed(ACTOR, ALIVE, WORKER, "ipc://w", 0, b"")
+    said = about(session, second)
+    assert (said["state"], said["worker"], said["ahead"]) == ("SENT", WORKER, 1)
+
+
+def test_a_call_behind_one_without_arguments_names_that_one():
+    session, _task_class = new_session()
+    route = session.actors.route(ACTOR)
+    first, second = call(session, route, None), call(session, route)
+    said = about(session, second)
+    assert said["state"] == "BEHIND"
+    assert said["waits_for"] == [object_id(PROCESS, first)]
+
+
+def test_what_nobody_here_has_heard_of_is_unknown():
+    session, _task_class = new_session()
+    assert about(session, 77) == {"state": "UNKNOWN"}
+    assert debug_state.about(session, b"somebody-elses--") == {"state": "UNKNOWN"}

@@ -1,0 +1,79 @@
+"""Import hooks for modules that have moved, and for modules of Ray that zray lacks.
+
+Both hooks are in one finder at the end of sys.meta_path, so they cost a normal import nothing.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+MOVED = {
+    "zray.actors.states": "zray.actors.replay.checkpoint",
+    "zray.client.put_off": "zray.client.deferred_calls",
+    "zray.current": "zray._global_state",
+    "zray.dynamic_returns": "zray._dynamic_returns",
+    "zray.exception_fields": "zray._exception_fields",
+    "zray.identities": "zray._ray_ids",
+    "zray.remote_decorators": "zray._decorators",
+    "zray.serialization.import_folders": "zray.serialization.sys_path",
+    "zray.serialization.made_anew": "zray.serialization.closure_tasks",
+    "zray.serialization.own_classes": "zray.serialization.legacy_pickles",
+    "zray.serialization.own_code": "zray.serialization.legacy_pickles",
+    "zray.trace": "zray._timeline",
+    "zray.util.collective.membership": "zray.util.collective.group_manager",
+}
+"""The current name of each module that a pickle of an earlier release can refer to.
+
+Journals, lineage logs and backups outlive a release. tests/house/stored_names.txt lists the
+functions and classes that they can name.
+"""
+
+
+class _Finder:
+    """Finder and loader for the modules that no other finder has found."""
+
+    def find_spec(self, name: str, _path: Any = None, _target: Any = None) -> ModuleSpec | None:
+        """Redirect a moved module, and explain a missing one that its package lists in _NOT_HERE.
+
+        Raises:
+            ImportError: for example for ``from zray import serve``.
+        """
+        if name in MOVED:
+            return ModuleSpec(name, self)  # type: ignore[arg-type]
+        package, _dot, last = name.rpartition(".")
+        if package.startswith("zray"):
+            reasons = getattr(sys.modules.get(package), "_NOT_HERE", {})
+            if last in reasons:
+                raise ImportError(f"{package} has no {last}: {reasons[last]}", name=name)
+        return None
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, placeholder: ModuleType) -> None:
+        # The import system returns whatever sys.modules holds when this method ends.
+        name = placeholder.__name__
+        sys.modules[name] = importlib.import_module(MOVED[name])
+
+
+def install() -> None:
+    """Install the hooks."""
+    sys.meta_path.append(_Finder())
+
+
+def as_package(name: str, *below: str) -> None:
+    """Let a module be found under more names: ``from zray.dag.input_node import InputNode``.
+
+    Args:
+        name: of the module, which calls this itself.
+        below: names of the modules that Ray's programs import below it.
+    """
+    module = sys.modules[name]
+    module.__path__ = []  # So Python looks for modules below it at all.
+    for each in below:
+        sys.modules[f"{name}.{each}"] = module
+        setattr(module, each, module)

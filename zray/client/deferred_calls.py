@@ -1,0 +1,162 @@
+"""Calls that a finalizer or a signal handler makes while its thread is inside zray.
+
+Python runs a ``__del__`` method or a signal handler between any two bytecodes, so it may find the
+session half updated and must not change it. Its call is encoded at once, queued here, and submitted
+by another thread. The reference that the caller gets is a placeholder which later receives the
+outcome. While the queue is not empty, other actor calls wait for it or join it, which keeps the
+order of calls.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections import deque
+from collections.abc import Callable
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from zray import errors
+from zray.protocol import outcome
+from zray.refs import ObjectRef
+from zray.serialization import blob
+from zray.serialization.exceptions import encode_exception
+
+if TYPE_CHECKING:
+    from zray.client.get import Gets
+
+_NUMBERS = 4096
+"""The most calls that can be deferred at a time."""
+_END_S = 2.0
+
+
+class DeferredCalls:
+    """The deferred calls of one process."""
+
+    def __init__(self, runtime: Gets) -> None:
+        self._runtime = runtime
+        self.calls: deque[tuple[list[int], Callable[[], Any]]] = deque()
+        """A call stays in the queue until it has been submitted."""
+        self._come: deque[tuple[int, ObjectRef[Any]]] = deque()
+        """Whose outcomes are here, to be passed on."""
+        self._numbers = iter(range(0))
+        self._lock = threading.Lock()
+        """Held while a thread works at them."""
+        self._renew()
+
+    def _renew(self) -> None:
+        # Taken ahead, since the session may be in the middle of taking one: next() is one step.
+        first = self._runtime.session.tasks.take_numbers(_NUMBERS)
+        self._numbers = iter(range(first, first + _NUMBERS))
+
+    def add(self, call: Callable[[], Any], returns: int = 1) -> Any:
+        """Queue a call, and return a placeholder for each reference that it returns."""
+        if returns < 0:
+            raise errors.ReentrantWaitError(
+                "a finalizer or handler that has come in the middle of zray's own work can't follow"
+                " a generator"
+            )
+        numbers = list(islice(self._numbers, returns))
+        if len(numbers) < returns:
+            raise errors.ReentrantWaitError(
+                f"finalizers and handlers have made more than {_NUMBERS} calls in the middle of one"
+                " step of zray's own work"
+            )
+        self.calls.append((numbers, call))
+        self._runtime.wake.set()
+        made: list[ObjectRef[Any]] = [ObjectRef(self._runtime, number) for number in numbers]
+        return made if returns > 1 else made[0] if made else None
+
+    def begin(self) -> None:
+        """Start submitting the queue. The background thread must not run user code itself."""
+        if (self.calls or self._come) and not self._lock.locked():
+            self._start()
+
+    def drain(self) -> None:
+        """Wait until the queue is empty. Ctrl-C ends the wait and loses none of the calls."""
+        while self.calls:
+            thread = self._start()
+            if thread is not None:
+                thread.join()
+
+    def _start(self) -> threading.Thread | None:
+        if self._runtime.loop is None:
+            thread = threading.Thread(target=self._work, name="zray-deferred", daemon=True)
+            with contextlib.suppress(RuntimeError):  # No threads start at interpreter shutdown.
+                thread.start()
+                return thread
+        self._work()
+        return None
+
+    def finish(self) -> None:
+        """Submit the rest of the queue before the session ends."""
+        if self.calls:
+            self._work(_END_S)
+
+    def _work(self, timeout_s: float = -1) -> None:
+        if not self._lock.acquire(timeout=timeout_s):
+            return
+        try:
+            with self._runtime.lock:
+                self._renew()
+            while self.calls:
+                numbers, call = self.calls[0]
+                try:
+                    made = call()
+                    refs = made if isinstance(made, list) else [made]
+                    for number, ref in zip(numbers, refs, strict=False):
+                        self._follow(number, ref)
+                except Exception as error:
+                    found = outcome.error(encode_exception(error, where="a finalizer or handler"))
+                    for number in numbers:
+                        self._arrive(number, found, [])
+                finally:
+                    self.calls.popleft()
+            while self._come:
+                self._pass_on(*self._come.popleft())
+        finally:
+            self._lock.release()
+        if self.calls or self._come:  # begin() may have found the lock taken.
+            self._runtime.wake.set()
+
+    def _follow(self, number: int, made: ObjectRef[Any]) -> None:
+        def come() -> None:
+            self._come.append((number, made))
+            self._runtime.wake.set()
+
+        if self._runtime.when_ready(made.key, come):
+            self._come.append((number, made))
+
+    def _pass_on(self, number: int, made: ObjectRef[Any]) -> None:
+        found = self._runtime.results[made.key]
+        if found[0] == outcome.ERROR:
+            self._arrive(number, found, [])
+            return
+        encoded = blob.encode(_Value(made))
+        self._arrive(number, blob.to_bytes(encoded), [*encoded.refs])
+
+    def _arrive(self, number: int, found: bytes, held: list[Any]) -> None:
+        runtime = self._runtime
+        references = runtime.session.references
+        with runtime.lock:
+            for ref in held:
+                references.share(ref.key)
+            if held:
+                references.contained[number] = held
+            references.arrived(number, found)
+            runtime.session.after_arrival()
+        runtime.turns.wake_all()
+
+
+class _Value:
+    """Unpickled, it is the value of a reference: small or large, it is not copied for it."""
+
+    def __init__(self, ref: ObjectRef[Any]) -> None:
+        self.ref = ref
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _value_of, (self.ref,)
+
+
+def _value_of(ref: ObjectRef[Any]) -> Any:
+    return ref.result()

@@ -1,0 +1,295 @@
+"""The numbers of a cluster for Prometheus, asked of the node when they are fetched.
+
+What    Names and labels are Ray's where the meaning is the same, so that a dashboard moves by a
+        search and replace of the prefix.
+Never   has a label of a worker, a task or another id of ours: each would be a series for ever.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
+from itertools import accumulate
+from threading import Lock
+from typing import Any, NamedTuple
+
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    Metric,
+)
+from prometheus_client.exposition import CONTENT_TYPE_LATEST
+from prometheus_client.samples import Sample
+
+from zray.launch.admin_client import Observer
+from zray.protocol.metrics import COUNTER, GAUGE, HISTOGRAM
+
+_LIVE = [["state", "!=", "FINISHED"], ["state", "!=", "FAILED"]]
+_RESERVED_SUFFIXES = ("_total", "_bucket", "_count", "_sum")
+_RESERVED_LABELS = ("le", "quantile")
+_SUFFIXES = {"counter": ("_total",), "gauge": ("",), "histogram": ("", "_bucket", "_count", "_sum")}
+"""The names that a family of each type occupies."""
+_TYPES = {HISTOGRAM: "histogram", COUNTER: "counter", GAUGE: "gauge"}
+"""Of user metrics with clashing names, the type that is first here keeps its name."""
+
+
+def measured(directory: str, growing: Growing) -> tuple[bytes, str]:
+    """Return the numbers of the cluster that a node is in as text, and its media type.
+
+    Args:
+        directory: of the node.
+        growing: what has seen the answers before this one.
+    """
+    with Observer(directory) as node:
+        functions, own_figures = node.ask("state", of="functions", limit=5000), node.ask("metrics")
+        found = {
+            "status": node.ask("cluster_status"),
+            "tasks": node.ask("summary", of="tasks", filters=_LIVE)["counts"],
+            "actors": node.ask("summary", of="actors")["counts"],
+            "functions": functions["rows"],
+            "errors": node.ask("summary", of="errors")["counts"],
+            "own": own_figures["rows"],
+        }
+    is_whole = not functions["missing"] and not own_figures["missing"]
+    return exposition(growing.told(families(found), is_whole=is_whole)), CONTENT_TYPE_LATEST
+
+
+def exposition(metrics: Iterable[Metric]) -> bytes:
+    """Return metrics in Prometheus's text format."""
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(_Families([_conventional(family) for family in metrics]))
+    return generate_latest(registry)
+
+
+def _conventional(family: Metric) -> Metric:
+    """Expose a counter or gauge as untyped if it has a suffix or label reserved for other types."""
+    is_reserved = (family.type == "gauge" and family.name.endswith(_RESERVED_SUFFIXES)) or any(
+        label in sample.labels for sample in family.samples for label in _RESERVED_LABELS
+    )
+    if family.type == "histogram" or not is_reserved:
+        return family
+    untyped = copy(family)
+    untyped.name, untyped.type = family.name + "_total" * (family.type == "counter"), "unknown"
+    return untyped
+
+
+class Growing:
+    """Keeps sums over nodes from falling when a node leaves with what it had counted.
+
+    Prometheus takes a counter that falls for one that has begun anew, and would count all that the
+    other nodes have once more.
+    """
+
+    def __init__(self) -> None:
+        self._asking = Lock()
+        self._known: dict[tuple[Any, ...], tuple[float, float]] = {}
+        """Of each series what nodes said last, and what those had that have left."""
+
+    def told(self, families: Iterable[Metric], *, is_whole: bool) -> list[Metric]:
+        """Return the metrics of one answer; without sums where a node that lives said nothing."""
+        found = [each for each in families if is_whole or each.type == "gauge"]
+        with self._asking:
+            for family in found:
+                if family.type != "gauge":
+                    family.samples = list(self._grown(family))
+        return found
+
+    def _grown(self, family: Metric) -> Iterator[Sample]:
+        has_fallen = False
+        for sample in family.samples:
+            key = (sample.name, *sorted(sample.labels.items()))
+            last, lost = self._known.get(key, (0.0, 0.0))
+            # A negative observation lowers a histogram's sum, so the count before it decides.
+            if sample.name != f"{family.name}_sum":
+                has_fallen = sample.value < last
+            if has_fallen:
+                lost += last - sample.value
+            self._known[key] = sample.value, lost
+            yield sample._replace(value=sample.value + lost)
+
+
+class _Families:
+    def __init__(self, found: Iterable[Metric]) -> None:
+        self._found = found
+
+    def collect(self) -> Iterable[Metric]:
+        return self._found
+
+
+def families(found: dict[str, Any]) -> Iterator[Metric]:
+    """Yield the metrics of what a node has said."""
+    built_in = list(_built_in(found))
+    yield from built_in
+    yield from own(found["own"], built_in)
+
+
+def _built_in(found: dict[str, Any]) -> Iterator[Metric]:
+    nodes = found["status"]["nodes"]
+    yield _gauge("nodes", "Nodes by state", ("State",), _counted((row["state"],) for row in nodes))
+    yield _gauge("resources", "What nodes have", ("Name", "State"), _resources(nodes))
+    stores = [each["store"] for each in found["status"]["status_of"].values()]
+    yield _gauge(
+        "object_store_memory",
+        "Bytes of objects by where they are",
+        ("Location",),
+        {
+            ("MMAP_SHM",): sum(each["used_bytes"] for each in stores),
+            ("SPILLED",): sum(each["spill_bytes"] for each in stores),
+        },
+    )
+    capacity = sum(each["capacity_bytes"] for each in stores)
+    yield _gauge("object_store_capacity", "Bytes of shared memory", (), {(): capacity})
+    yield from _machines(nodes)
+    tasks = {(name, state): float(many) for (name, _kind, state), many in found["tasks"]}
+    yield _gauge("tasks", "Tasks and calls that wait and run", ("Name", "State"), tasks)
+    yield _gauge("actors", "Actors", ("Name", "State"), {tuple(k): n for k, n in found["actors"]})
+    yield from _functions(found["functions"])
+    errors = {tuple(key): many for key, many in found["errors"]}
+    yield _gauge("error_kinds", "Errors and deaths by kind", ("Kind", "Name", "Type"), errors)
+    problems = len(found["status"]["problems"])
+    yield _gauge("problems", "What somebody should look at", (), {(): problems})
+
+
+class _Series(NamedTuple):
+    """One series of a user's metric: a row of zray/protocol/metrics.py, and its time."""
+
+    kind: int
+    name: str
+    text: str
+    tags: list[list[str]]
+    boundaries: list[float]
+    values: list[float]
+    changed_at: float
+
+
+class _FamilyKey(NamedTuple):
+    type: str
+    name: str
+
+
+def own(nodes: list[list[list[Any]]], built_in: Iterable[Metric] = ()) -> Iterator[Metric]:
+    """Yield what programs count themselves, summed over nodes; of a gauge the latest value."""
+    by_family: dict[_FamilyKey, dict[frozenset[tuple[str, str]], _Series]] = {}
+    for series in (_Series(*row) for rows in nodes for row in rows):
+        name = f"zray_{series.name}"
+        name = name.removesuffix("_total") if series.kind == COUNTER else name
+        by_labels = by_family.setdefault(_FamilyKey(_TYPES[series.kind], name), {})
+        # For Prometheus labels have no order, and an empty label is no label.
+        labels = frozenset(item for item in _labels(series).items() if item[1])
+        by_labels[labels] = _merged(by_labels.get(labels), series)
+    names = _unique_names(by_family, built_in)
+    for key, by_labels in by_family.items():
+        texts = (each.text for each in by_labels.values() if each.text.strip())
+        family = Metric(names[key], next(texts, f"A {key.type} of a program"), key.type)
+        for series in by_labels.values():
+            _add_samples(family, series)
+        yield family
+
+
+def _merged(known: _Series | None, new: _Series) -> _Series:
+    if known is None:
+        return new
+    latest = known if known.changed_at > new.changed_at else new
+    if new.kind == GAUGE or known.boundaries != new.boundaries:
+        return latest  # A program that runs now may have other boundaries than the last one had.
+    return latest._replace(values=[a + b for a, b in zip(known.values, new.values, strict=True)])
+
+
+def _labels(series: _Series) -> dict[str, str]:
+    """Return a series's tags. One with a reserved name gets the prefix that Prometheus uses."""
+    tags, labels = {key: value for key, value in series.tags}, {}
+    for key, value in tags.items():
+        if key.startswith("__") or (series.kind == HISTOGRAM and key in _RESERVED_LABELS):
+            while key in tags or key in labels:
+                key = f"exported_{key}"
+        labels[key] = value
+    return labels
+
+
+def _unique_names(keys: Iterable[_FamilyKey], built_in: Iterable[Metric]) -> dict[_FamilyKey, str]:
+    """Return a name for each family: its own if that is free, else one with zray_user_ in front."""
+    taken = {each.name + suffix for each in built_in for suffix in _SUFFIXES[each.type]}
+    order = list(_TYPES.values())
+    wanted = deque((key, key.name) for key in sorted(keys, key=lambda k: (order.index(k.type), k)))
+    names: dict[_FamilyKey, str] = {}
+    while wanted:
+        key, name = wanted.popleft()
+        occupied = {name + suffix for suffix in _SUFFIXES[key.type]}
+        if occupied & taken:
+            wanted.append((key, name.replace("zray", "zray_user", 1)))
+        else:
+            names[key] = name
+            taken |= occupied
+    return names
+
+
+def _add_samples(family: Metric, series: _Series) -> None:
+    labels = _labels(series)
+    if series.kind != HISTOGRAM:
+        family.add_sample(family.name + _SUFFIXES[family.type][0], labels, series.values[0])
+        return
+    *counts, total = series.values
+    # An infinite boundary is the +Inf bucket, which every histogram has.
+    bounds = [str(each) if each < math.inf else "+Inf" for each in (*series.boundaries, math.inf)]
+    for bound, count in dict(zip(bounds, accumulate(counts), strict=True)).items():
+        family.add_sample(f"{family.name}_bucket", {**labels, "le": bound}, count)
+    family.add_sample(f"{family.name}_count", labels, sum(counts))
+    family.add_sample(f"{family.name}_sum", labels, total)
+
+
+def _functions(rows: list[dict[str, Any]]) -> Iterator[Metric]:
+    for column, name, text in (
+        ("ran", "tasks_ended", "Tasks and calls that have ended"),
+        ("failed", "tasks_failed", "Those of them that have failed"),
+        ("busy_s", "tasks_busy_seconds", "How long they took together"),
+    ):
+        family = CounterMetricFamily(f"zray_{name}", text, labels=["Name"])
+        sums: dict[str, float] = {}
+        for row in rows:
+            sums[row["name"]] = sums.get(row["name"], 0) + row[column]
+        for function, value in sums.items():
+            family.add_metric([function], value)
+        yield family
+
+
+def _machines(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
+    """Yield what machines use: by address, as several nodes of one machine say the same."""
+    known = {row["node_ip"]: row for row in nodes if row.get("memory_total_bytes")}
+    for column, name, text in (
+        ("memory_used_bytes", "node_mem_used", "Bytes of memory in use"),
+        ("memory_total_bytes", "node_mem_total", "Bytes of memory"),
+        ("cpu_count", "node_cpu_count", "CPUs"),
+    ):
+        values = {(address,): float(row[column]) for address, row in known.items()}
+        yield _gauge(name, text, ("ip",), values)
+    family = CounterMetricFamily("zray_node_cpu_busy_seconds", "CPU time used", labels=["ip"])
+    for address, row in known.items():
+        family.add_metric([address], row["cpu_busy_s"])
+    yield family
+
+
+def _resources(nodes: list[dict[str, Any]]) -> dict[tuple[str, ...], float]:
+    amounts: dict[tuple[str, ...], float] = {}
+    for row in nodes:
+        for name, total in row["resources_total"].items():
+            free = row["resources_available"].get(name, 0.0)
+            for state, amount in (("AVAILABLE", free), ("USED", total - free)):
+                amounts[name, state] = amounts.get((name, state), 0.0) + amount
+    return {key: amount for key, amount in amounts.items() if not key[0].startswith("node:")}
+
+
+def _counted(keys: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...], float]:
+    counts: dict[tuple[str, ...], float] = {}
+    for key in keys:
+        counts[key] = counts.get(key, 0) + 1
+    return counts
+
+
+def _gauge(name: str, text: str, labels: tuple[str, ...], values: Mapping[Any, float]) -> Metric:
+    family = GaugeMetricFamily(f"zray_{name}", text, labels=labels)
+    for key, value in values.items():
+        family.add_metric(key, value)
+    return family

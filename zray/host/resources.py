@@ -1,0 +1,277 @@
+"""What this machine offers: CPUs, memory and GPUs, as far as this process may use them.
+
+What    CPUs: the least of affinity, count and cgroup quota. Memory: the least of the machine's and
+        the cgroup's. GPUs: those whose device file is here and that CUDA_VISIBLE_DEVICES lets
+        through. cgroup v1 and v2, from the process's own group up to the root.
+Never   hangs: a GPU driver that does not answer costs GPU_QUERY_TIMEOUT_S. Never raises because a
+        file is missing or odd: what cannot be read sets no limit. `root` is where files are looked
+        for, so that a test can build a machine out of a folder.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from zray.errors import OptionError
+from zray.options.validators import WrongValueError, amount, custom_resources
+from zray.protocol.units import CPU, GPU, MEMORY, VISIBLE, to_units
+from zray.store.available_memory import cgroup_folders, read_text
+
+GPU_QUERY_TIMEOUT_S = 3.0
+_DEVICES_MAX = 1024
+"""A custom resource with the name of a kind of device, and more of it, is an amount."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeResources:
+    """What a node offers: units of 1/10000 by name, and how CUDA_VISIBLE_DEVICES names its GPUs.
+
+    Devices of other kinds follow these, as "TPU:0".
+    """
+
+    total: Mapping[str, int]
+    gpu_ids: tuple[str, ...]
+
+
+def node_resources(
+    *,
+    num_cpus: float | None = None,
+    num_gpus: float | None = None,
+    memory: float | None = None,
+    resources: Mapping[str, float] | None = None,
+    object_store_bytes: int = 0,
+    environ: Mapping[str, str] = os.environ,
+    root: str | Path = "/",
+) -> NodeResources:
+    """Return what a node offers: what is given, and what is detected where nothing is given.
+
+    Args:
+        num_cpus: CPUs, possibly more than there are.
+        num_gpus: GPUs, a whole number. More than are detected is allowed, for tests on machines
+            without any, unless CUDA_VISIBLE_DEVICES says how many there are.
+        memory: bytes that tasks and actors may ask for.
+        resources: amounts of custom resources by name.
+        object_store_bytes: size of the object store, taken off the detected memory.
+        environ: environment variables.
+        root: where the machine's files are looked for.
+
+    Raises OptionError for a value that is no amount, or more GPUs than are visible.
+    """
+    offered: dict[str, Any] = {
+        "num_cpus": num_cpus if num_cpus is not None else detect_cpus(root=root),
+        "memory": memory
+        if memory is not None
+        else max(0, detect_memory_bytes(root=root) - object_store_bytes),
+    }
+    gpu_ids = detect_gpus(environ=environ, root=root) if num_gpus != 0 else ()
+    if num_gpus is not None:
+        gpu_ids = _given_gpus(_checked("num_gpus", num_gpus), gpu_ids, environ)
+    custom = _checked("resources", resources or {})
+    total = {
+        CPU: to_units(_checked("num_cpus", offered["num_cpus"])),
+        MEMORY: to_units(_checked("memory", offered["memory"])),
+        GPU: to_units(len(gpu_ids)),
+        **{name: to_units(share) for name, share in custom.items()},
+    }
+    others = [device for name in custom for device in _devices(name, custom[name], environ)]
+    present = {name: units for name, units in total.items() if units}
+    return NodeResources(present, (*gpu_ids, *others))
+
+
+def detect_cpus(*, root: str | Path = "/", cpu_count: int | None = None) -> int:
+    """Return how many CPUs this process may use, at least 1.
+
+    A cgroup quota of 2.5 CPUs counts as 2: a third busy process would stall all three.
+
+    Args:
+        root: where cgroup files are looked for.
+        cpu_count: CPUs of the machine that the process may run on; None is ask the system.
+    """
+    if cpu_count is None:
+        # macOS has no affinity.
+        affinity = getattr(os, "sched_getaffinity", None)
+        cpu_count = len(affinity(0)) if affinity else os.cpu_count() or 1
+    quotas: list[float] = [cpu_count]
+    for group in cgroup_folders(Path(root), "cpu"):
+        text = read_text(group / "cpu.max") or " ".join(
+            (read_text(group / "cpu.cfs_quota_us"), read_text(group / "cpu.cfs_period_us"))
+        )
+        quota, _, period = text.partition(" ")
+        if _is_count(quota) and _is_count(period):
+            quotas.append(int(quota) / int(period))
+    return max(1, int(min(quotas)))
+
+
+def detect_memory_bytes(*, root: str | Path = "/") -> int:
+    """Return how many bytes this process may use: the machine's, or the least of its cgroups'."""
+    limits = [int(text) for text in _meminfo_total(Path(root)) if _is_count(text)]
+    limits = [kibibytes * 1024 for kibibytes in limits]
+    if not limits:
+        import psutil
+
+        limits = [int(psutil.virtual_memory().total)]
+    for group in cgroup_folders(Path(root), "memory"):
+        text = read_text(group / "memory.max") or read_text(group / "memory.limit_in_bytes")
+        # A cgroup v1 without a limit says 2**63 less a page, which `min` ignores.
+        if _is_count(text):
+            limits.append(int(text))
+    return min(limits)
+
+
+def mappable_bytes() -> int:
+    """Return how large a file a process may make and map (ulimit -f, -v): sys.maxsize: any."""
+    limits = (resource.getrlimit(each)[0] for each in (resource.RLIMIT_AS, resource.RLIMIT_FSIZE))
+    return min((each for each in limits if each != resource.RLIM_INFINITY), default=sys.maxsize)
+
+
+def detect_gpus(
+    *, environ: Mapping[str, str] = os.environ, root: str | Path = "/"
+) -> tuple[str, ...]:
+    """Return the GPUs of this process as entries for CUDA_VISIBLE_DEVICES, in its order."""
+    visible = _visible_gpus(environ)
+    if visible == ():
+        return ()
+    uuids = _gpus_of_driver(Path(root)) or _gpus_of_nvidia_smi(environ)
+    if visible is None:
+        return tuple(str(index) for index in range(len(uuids)))
+    entries: dict[int | str, str] = {}
+    for entry in visible:
+        device = _device_of(entry, uuids)
+        # CUDA ends the list at the first entry that names no device, and so does this.
+        if device is None:
+            break
+        entries.setdefault(device, entry)
+    return tuple(entries.values())
+
+
+def _given_gpus(
+    count: float, detected: tuple[str, ...], environ: Mapping[str, str]
+) -> tuple[str, ...]:
+    """Return ids for as many GPUs as the user says there are."""
+    if count != int(count):
+        raise OptionError(f"a node's num_gpus={count} must be a whole number", option="num_gpus")
+    visible = _visible_gpus(environ)
+    if visible is not None and count > len(visible):
+        raise OptionError(
+            f"num_gpus={int(count)}, but CUDA_VISIBLE_DEVICES shows {len(visible)} GPUs: ask for "
+            "no more than those, or unset it",
+            option="num_gpus",
+        )
+    if count <= len(detected):
+        return detected[: int(count)]
+    return visible[: int(count)] if visible else tuple(str(i) for i in range(int(count)))
+
+
+def _devices(kind: str, count: float, environ: Mapping[str, str]) -> list[str]:
+    """Return ids for the devices that a custom resource stands for; none where it is an amount."""
+    if kind not in VISIBLE or count != int(count) or count > _DEVICES_MAX:
+        return []
+    names = [each.strip() for each in environ.get(VISIBLE[kind], "").split(",")]
+    if names == [""]:
+        names = [str(index) for index in range(int(count))]
+    if count > len(names):
+        raise OptionError(
+            f"resources={{{kind!r}: {int(count)}}}, but {VISIBLE[kind]} shows {len(names)}: ask for"
+            " no more than those, or unset it",
+            option="resources",
+        )
+    return [f"{kind}:{name}" for name in names[: int(count)]]
+
+
+def _visible_gpus(environ: Mapping[str, str]) -> tuple[str, ...] | None:
+    """Return the distinct entries of CUDA_VISIBLE_DEVICES, or None where it is not set."""
+    text = environ.get("CUDA_VISIBLE_DEVICES")
+    if text is None:
+        return None
+    entries: list[str] = []
+    for entry in (part.strip() for part in text.split(",")):
+        if not entry or entry in ("-1", "NoDevFiles"):
+            break
+        entries.append(entry)
+    return tuple(dict.fromkeys(entries))
+
+
+def _device_of(entry: str, uuids: list[str]) -> int | str | None:
+    """Return the index of the GPU that an entry names, or None if it names none or several."""
+    if entry.startswith("MIG-"):
+        return entry  # The driver does not list MIG slices, so the entry is trusted.
+    if entry.isdecimal():
+        return int(entry) if int(entry) < len(uuids) else None
+    matches = [index for index, uuid in enumerate(uuids) if uuid.startswith(entry)]
+    return matches[0] if len(matches) == 1 else None
+
+
+def _gpus_of_driver(root: Path) -> list[str]:
+    """Return the UUIDs of the driver's GPUs by PCI address, asking no process.
+
+    Inside a container the driver may list GPUs of the host whose device file is not here.
+    """
+    uuids: list[str] = []
+    for information in sorted((root / "proc/driver/nvidia/gpus").glob("*/information")):
+        lines = (line.partition(":") for line in read_text(information).splitlines())
+        told = {key.strip(): value.strip() for key, _, value in lines}
+        if (root / f"dev/nvidia{told.get('Device Minor', '?')}").exists():
+            uuids.append(told.get("GPU UUID", ""))
+    return uuids
+
+
+def _gpus_of_nvidia_smi(environ: Mapping[str, str]) -> list[str]:
+    """Return the UUIDs that nvidia-smi lists, for systems such as WSL without the driver's files.
+
+    Costs a process where nvidia-smi is installed, and a search of PATH where it is not.
+    """
+    import shutil
+
+    program = shutil.which("nvidia-smi", path=environ.get("PATH", ""))
+    if program is None:
+        return []
+    query = [program, "--query-gpu=uuid", "--format=csv,noheader"]
+    try:
+        child = subprocess.Popen(
+            query, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+        )
+    except OSError:
+        return []
+    try:
+        listed, _ = child.communicate(timeout=GPU_QUERY_TIMEOUT_S)
+    except subprocess.TimeoutExpired:
+        child.kill()
+        # A child stuck in the driver does not even die of SIGKILL. Waiting for it would hang.
+        try:
+            child.wait(timeout=1.0)
+        except subprocess.TimeoutExpired:
+            pass
+        if child.stdout is not None:
+            child.stdout.close()
+        return []
+    return listed.decode(errors="replace").split() if child.returncode == 0 else []
+
+
+def _checked(name: str, value: Any) -> Any:
+    """Return a value of `node_resources`, or raise OptionError that names it."""
+    check = custom_resources if name == "resources" else amount
+    # A node may have any number of GPUs; the rule that more than one are whole is a request's.
+    checked_as = "" if name == "num_gpus" else name
+    try:
+        return check(checked_as, value)
+    except WrongValueError as wrong:
+        raise OptionError(f"node option {name}={value!r}: {wrong}", option=name) from None
+
+
+def _meminfo_total(root: Path) -> Iterator[str]:
+    """Yield the machine's memory in KiB, if /proc tells it."""
+    for line in read_text(root / "proc/meminfo").splitlines():
+        if line.startswith("MemTotal:"):
+            yield line.split()[1]
+
+
+def _is_count(text: str) -> bool:
+    """A number above zero; "max", "-1" and "" say that there is no limit."""
+    return text.isdigit() and int(text) > 0

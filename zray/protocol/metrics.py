@@ -1,0 +1,49 @@
+"""Users' own figures on their way to the node: what one of them has.
+
+What    A row is [kind, name, description, tags, boundaries, values]: of a counter what was added,
+        of a gauge the value, of a histogram how many fell into each bucket and their sum.
+Never   keeps one (zray/client/metrics.py and brokers/telemetry/metrics.py do).
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from .limits import METRIC_BUCKETS_MAX, METRIC_ROWS_MAX, METRIC_TAGS_MAX, METRIC_TEXT_MAX
+from .validators import COUNT_MAX, is_text
+
+COUNTER, GAUGE, HISTOGRAM = 0, 1, 2
+
+
+def is_metrics(rows: Any) -> bool:
+    """Rows of a METRICS."""
+    return type(rows) is list and len(rows) <= METRIC_ROWS_MAX and all(map(_is_row, rows))
+
+
+def _is_row(row: Any) -> bool:
+    if type(row) is not list or len(row) != 6:
+        return False
+    kind, name, text, tags, boundaries, values = row
+    return (
+        kind in (COUNTER, GAUGE, HISTOGRAM)
+        and _is_short(name)
+        and _is_short(text)
+        and type(tags) is list
+        and len(tags) <= METRIC_TAGS_MAX
+        and all(type(tag) is list and len(tag) == 2 and all(map(_is_short, tag)) for tag in tags)
+        and _are_numbers(boundaries)
+        and _are_numbers(values)
+        and len(boundaries) <= METRIC_BUCKETS_MAX
+        and len(values) == (len(boundaries) + 2 if kind == HISTOGRAM else 1)
+    )
+
+
+def _is_short(value: Any) -> bool:
+    return is_text(value) and len(value) <= METRIC_TEXT_MAX
+
+
+def _are_numbers(values: Any) -> bool:
+    return type(values) is list and all(
+        type(each) in (int, float) and (type(each) is float or abs(each) < COUNT_MAX)
+        for each in values
+    )

@@ -1,0 +1,161 @@
+"""What fields of messages between nodes may be, where a number or an id does not say it.
+
+What    Checks as those of validators.py: names of jobs, groups and functions, addresses, lengths,
+        outcomes, a row of the load table, a greeting.
+Never   raises; changes a value; says of whom a node may speak (peer_messages.py).
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from . import outcome
+from .ids import GROUP_ID_BYTES, node_of
+from .units import is_amounts
+from .validators import (
+    COUNT_MAX,
+    Check,
+    dict_of,
+    is_bytes,
+    is_count,
+    is_object,
+    is_process,
+    is_text,
+    list_of,
+    or_none,
+    row_of,
+)
+
+_FUNCTION_BYTES = 16
+_NAME_BYTES_MAX = 64
+_LABELS_MAX = 256
+_ADDRESS = r"tcp://(\[[0-9A-Fa-f:.%a-z]+\]|[0-9A-Za-z._-]+):[0-9]{1,5}"
+_ADDRESS_LEN_MAX = 300
+_JOB = r"[0-9a-f]{16}"
+_NOT_IN_A_HOLDING = (b"", bytes((outcome.STORED,)), bytes((outcome.HOLDING,)))
+
+is_objects = list_of(is_object)
+is_texts = list_of(is_text)
+
+
+def is_node(value: Any) -> bool:
+    """The id of a node."""
+    return is_process(value) and node_of(value) == value
+
+
+def is_job(value: Any) -> bool:
+    """A job: the id of its driver in hex."""
+    return type(value) is str and re.fullmatch(_JOB, value) is not None
+
+
+def is_group(value: Any) -> bool:
+    """A placement group."""
+    return type(value) is bytes and len(value) == GROUP_ID_BYTES
+
+
+def is_function(value: Any) -> bool:
+    """The hash of a function or class."""
+    return type(value) is bytes and len(value) == _FUNCTION_BYTES
+
+
+def is_length(value: Any) -> bool:
+    """Of an object in bytes; -1: of nothing but what it contains, or unknown."""
+    return type(value) is int and -1 <= value < COUNT_MAX
+
+
+def is_foreign_outcome(value: Any) -> bool:
+    """An outcome of another node; one that lies in *our* memory is not its to tell."""
+    if type(value) is not bytes:
+        return False
+    if value[:1] != bytes((outcome.HOLDING,)):
+        return value[:1] != bytes((outcome.STORED,))
+    try:
+        contained, inner = outcome.held(value)
+    except Exception:  # msgpack raises a dozen types for malformed input
+        return False
+    return is_objects(contained) and is_bytes(inner) and inner[:1] not in _NOT_IN_A_HOLDING
+
+
+_by_caller = or_none(dict_of(is_process, is_count))
+
+
+def is_begun(value: Any) -> bool:
+    """The last call that had begun in a life, by caller; null: nobody knows; -1: none is lost."""
+    return (type(value) is int and value == -1) or _by_caller(value)
+
+
+def is_address(value: Any) -> bool:
+    """Where a node is reached: it will be dialled."""
+    return (
+        type(value) is str
+        and len(value) <= _ADDRESS_LEN_MAX
+        and re.fullmatch(_ADDRESS, value) is not None
+    )
+
+
+def is_leader(value: Any) -> bool:
+    """Address of the node beside which the GCS leads; empty: of none."""
+    return value == "" or is_address(value)
+
+
+def _is_name(value: Any) -> bool:
+    """What a node is called among bulk peers."""
+    return type(value) is bytes and 0 < len(value) <= _NAME_BYTES_MAX
+
+
+_is_labels = dict_of(is_text, is_text)
+
+
+def is_load(value: Any) -> bool:
+    """A row of the load table, as NodeLoad.fields() (brokers/resources/load_table.py) writes it."""
+    if type(value) is not list or len(value) != 11:
+        return False
+    node, incarnation, revision, total, available, labels, *numbers, state = value
+    for number in (incarnation, revision, *numbers):
+        if type(number) is not int or not 0 <= number < COUNT_MAX:
+            return False
+    return (
+        is_process(node)
+        and is_amounts(total)
+        and is_amounts(available)
+        and _is_labels(labels)
+        and len(labels) <= _LABELS_MAX
+        and state in ("ALIVE", "DRAINING", "DEAD")
+    )
+
+
+def _with(**fields: Check) -> Check:
+    """Return the check of a dict with at least these keys, all of them text."""
+    return lambda value: (
+        type(value) is dict
+        and all(type(name) is str for name in value)
+        and all(name in value and check(value[name]) for name, check in fields.items())
+    )
+
+
+is_job_details = _with(job=is_job, cwd=or_none(is_text), path=is_texts)
+
+_is_refusal = _with(refused=is_text, answers=is_text)
+_is_welcome = _with(
+    node=is_node,
+    address=is_address,
+    to=is_text,
+    answers=is_text,
+    gcs=or_none(row_of(is_count, is_leader, list_of(is_address))),
+    role=is_text,
+    incarnation=is_count,
+    losses=list_of(row_of(is_node, is_count)),
+    bulk=row_of(is_address, _is_name),
+    total=is_amounts,
+    load=is_load,
+    directory=is_text,
+    hostname=is_text,
+    labels=_is_labels,
+    members=list_of(row_of(is_node, is_address)),
+)
+
+
+def is_greeting(value: Any) -> bool:
+    """Who somebody is and what it has, or why it does not let us in."""
+    return _is_refusal(value) or _is_welcome(value)

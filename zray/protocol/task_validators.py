@@ -1,0 +1,284 @@
+"""What fields of messages about work may be: batches and reports, options of functions and actors.
+
+What    Checks as those of validators.py, for what processes tell their node. A machine may then
+        trust that an id has its length and a bound is an integer; whether the sender may use it is
+        still the machine's affair.
+Never   raises; changes a value.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zray.errors import OptionError
+
+from .ids import GROUP_ID_BYTES, TASK_NUMBER_MAX
+from .labels import read_selector
+from .limits import (
+    BUNDLES_MAX,
+    ERROR_KINDS_MAX,
+    ERROR_MESSAGE_CHARACTERS_MAX,
+    ERROR_TRACEBACK_BYTES_MAX,
+    EVENTS_BATCH_BYTES_MAX,
+    FUNCTION_NAME_CHARACTERS_MAX,
+    FUNCTIONS_COUNTED_MAX,
+    MAP_CHUNK_TASKS,
+    USES_TOLD_MAX,
+)
+from .specs import TaskSpec
+from .units import CPU, MEMORY, is_amounts
+from .validators import (
+    COUNT_MAX,
+    Check,
+    dict_of,
+    is_bytes,
+    is_count,
+    is_flag,
+    is_object,
+    is_process,
+    is_seconds,
+    is_text,
+    list_of,
+    or_none,
+    row_of,
+)
+
+_BATCH_TASKS_MAX = MAP_CHUNK_TASKS
+_SPEC_FIELDS_MIN = 9
+
+is_objects = list_of(is_object)
+_is_environment = dict_of(is_text, is_text)
+
+
+def is_integer(value: Any) -> bool:
+    """An integer, which may be below 0."""
+    return type(value) is int and -COUNT_MAX < value < COUNT_MAX
+
+
+def is_task_number(value: Any) -> bool:
+    """What a client counts up itself."""
+    return type(value) is int and 0 <= value <= TASK_NUMBER_MAX
+
+
+BATCH_INPUTS = 7
+"""The position of the optional last field of a SUBMIT row."""
+
+
+def is_batch(row: Any) -> bool:
+    """[class_no, first, count, low, high, mode, retries] of a SUBMIT, perhaps with inputs."""
+    if type(row) is not list or not 7 <= len(row) <= 8:
+        return False
+    if not all(type(field) is int for field in row[:7]) or not all(map(is_objects, row[7:])):
+        return False
+    class_number, first, count, low, high, mode, retries = row[:7]
+    return (
+        0 <= class_number < COUNT_MAX
+        and 0 <= first <= TASK_NUMBER_MAX
+        and 0 <= low < high <= count <= _BATCH_TASKS_MAX
+        and mode in (0, 1)
+        and -1 <= retries < COUNT_MAX
+    )
+
+
+def is_report(row: Any) -> bool:
+    """[client, first, low, high, busy_us] of a FINISHED, perhaps with more.
+
+    That is the items of it that failed, and what a long one has used: see _is_used().
+    """
+    return (
+        type(row) is list
+        and 5 <= len(row) <= 7
+        and is_process(row[0])
+        and all(map(is_count, row[1:5]))
+        and row[2] < row[3] <= _BATCH_TASKS_MAX
+        and (len(row) == 5 or _are_failed_items(row[5], row[2], row[3]))
+        and (len(row) < 7 or _is_used(row[6]))
+    )
+
+
+def _is_used(row: Any) -> bool:
+    """[microseconds it took, those of CPUs or -1 where nobody knows, bytes of memory at most]."""
+    return (
+        type(row) is list
+        and len(row) == 3
+        and is_count(row[0])
+        and (row[1] == -1 or is_count(row[1]))
+        and is_count(row[2])
+    )
+
+
+def _are_failed_items(items: Any, low: int, high: int) -> bool:
+    return (
+        type(items) is list
+        and len(items) <= high - low
+        and all(type(item) is int and low <= item < high for item in items)
+    )
+
+
+def is_taken_back(row: Any) -> bool:
+    """[client, first, low, high] of a RECLAIMED."""
+    return type(row) is list and len(row) == 4 and is_process(row[0]) and is_range(row[1:])
+
+
+def is_range(row: Any) -> bool:
+    """[first, low, high] of a RECONCILE."""
+    return (
+        type(row) is list
+        and len(row) == 3
+        and all(map(is_count, row))
+        and row[1] < row[2] <= _BATCH_TASKS_MAX
+    )
+
+
+def is_events(value: Any) -> bool:
+    """Packed events of an EVENTS: a worker's that the ring keeps as they are."""
+    return type(value) is bytes and len(value) <= EVENTS_BATCH_BYTES_MAX
+
+
+def _text_of(characters_max: int) -> Check:
+    """A string of so many characters at most; one of bytes has no more of these."""
+    return lambda value: type(value) is str and len(value) <= characters_max
+
+
+_is_name = _text_of(FUNCTION_NAME_CHARACTERS_MAX)
+_is_named = row_of(_is_name, is_flag)
+_is_sums = row_of(_is_name, is_flag, is_count, is_count, is_seconds)
+_is_error = row_of(
+    *(_is_name, _is_name, _text_of(FUNCTION_NAME_CHARACTERS_MAX + 20)),
+    *(_text_of(ERROR_MESSAGE_CHARACTERS_MAX), _text_of(ERROR_TRACEBACK_BYTES_MAX)),
+    *(is_count, is_seconds),
+)
+
+
+def is_tally(value: Any) -> bool:
+    """What an EVENTS sums up: [runs without an event, functions, errors, errors left out].
+
+    A function is [name, whether it is a method of an actor, ran, failed, seconds]; an error
+    [function, type, place, message, traceback, how often, when first]. A fifth entry may follow:
+    what long tasks and actors have used, [name, whether it is a class, *used] each.
+    """
+    return (
+        type(value) is list
+        and len(value) in (4, 5)
+        and is_count(value[0])
+        and _is_list(value[1], _is_sums, FUNCTIONS_COUNTED_MAX + 2)
+        and _is_list(value[2], _is_error, ERROR_KINDS_MAX)
+        and is_count(value[3])
+        and (len(value) == 4 or _is_list(value[4], _is_used_by, USES_TOLD_MAX))
+    )
+
+
+def _is_used_by(row: Any) -> bool:
+    return type(row) is list and len(row) == 5 and _is_named(row[:2]) and _is_used(row[2:])
+
+
+def _is_list(value: Any, check: Check, len_max: int) -> bool:
+    return type(value) is list and len(value) <= len_max and all(map(check, value))
+
+
+# -- options ---------------------------------------------------------------------------------------
+
+
+def is_class_spec(row: Any) -> bool:
+    """A TaskSpec."""
+    if type(row) is not list or not _SPEC_FIELDS_MIN <= len(row) <= len(TaskSpec._fields):
+        return False
+    spec = TaskSpec(*row)
+    return (
+        is_bytes(spec.function_id)
+        and is_text(spec.name)
+        and is_amounts(spec.resources)
+        and type(spec.returns) is int
+        and type(spec.max_retries) is int
+        and _is_environment(spec.env_vars)
+        and is_where(spec.where)
+        and (spec.auto_resources == () or _is_learnt(spec.auto_resources))
+    )
+
+
+def _is_learnt(value: Any) -> bool:
+    """Resources of which a task or an actor is to have as much as its kind uses."""
+    return type(value) is list and len(value) <= 2 and all(each in (CPU, MEMORY) for each in value)
+
+
+_is_objects = list_of(is_object)
+_ACTOR_DETAILS: dict[str, Check] = {
+    "name": or_none(is_text),
+    "namespace": or_none(is_text),
+    "class": is_text,
+    "restarts": is_integer,
+    "detached": is_flag,
+    "isolation": lambda value: value in ("process", "shared", "service"),
+    "env": _is_environment,
+    "placement": is_amounts,
+    "resources": is_amounts,
+}
+
+
+def is_actor_details(details: Any) -> bool:
+    """An ActorSpec."""
+    return (
+        type(details) is dict
+        and all(map(is_text, details))
+        and all(name in details and check(details[name]) for name, check in _ACTOR_DETAILS.items())
+        and is_where(details.get("where"))
+        and _is_learnt(details.get("learns", []))
+        and _is_objects(details.get("pins", []))
+        and ("creator" not in details or is_object(details["creator"]))
+        and (details["isolation"] != "service" or _is_served(details))
+    )
+
+
+def _is_served(details: dict[str, Any]) -> bool:
+    """An object that lives in the program that says so: no node places, restarts or keeps it."""
+    return (
+        details["restarts"] == 0
+        and not details["detached"]
+        and not details["placement"]
+        and not details["resources"]
+        and details.get("where") is None
+        and type(details.get("data_only", False)) is bool
+    )
+
+
+def is_where(value: Any) -> bool:
+    """Which node something is to run on, as zray/options/placement.py writes it, or None.
+
+    [strategy, node, soft, label selector, group, wishes]; the last two, which may be missing, are
+    [group, bundle, whether its children run there too] or None, and a selector or None.
+    """
+    if value is None:
+        return True
+    if type(value) is not list or not 4 <= len(value) <= 6:
+        return False
+    strategy, node, soft, selector, group, wishes = (*value, None, None)[:6]
+    return (
+        strategy in ("DEFAULT", "SPREAD")
+        and (node == b"" or is_process(node))
+        and type(soft) is bool
+        and _is_selector(selector)
+        and (group is None or _is_place_in_group(group))
+        and (wishes is None or _is_selector(wishes))
+    )
+
+
+def _is_selector(value: Any) -> bool:
+    if not _is_environment(value):
+        return False
+    try:
+        read_selector(value)
+    except OptionError:
+        return False
+    return True
+
+
+def _is_place_in_group(value: Any) -> bool:
+    return (
+        type(value) is list
+        and len(value) == 3
+        and type(value[0]) is bytes
+        and len(value[0]) == GROUP_ID_BYTES
+        and type(value[1]) is int
+        and -1 <= value[1] < BUNDLES_MAX
+        and type(value[2]) is bool
+    )

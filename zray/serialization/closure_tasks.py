@@ -1,0 +1,146 @@
+"""Runs closures that a program creates for each call, such as a lambda in a loop, as one task type.
+
+Exporting each closure would cost a cloudpickle run, an entry in the GCS and a fetch by the worker.
+So all closures of one code object form a family, whose remote function is call(). The first
+argument of each task is the closure's own small pickle (closures.py), taken when the closure is
+first submitted. A worker loads each distinct pickle once, as it does an exported function.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from functools import lru_cache, partial
+from types import CellType, CodeType, FunctionType
+from typing import Any
+
+from zray.interrupts.atomic import succeeds
+
+from . import class_cache, functions, legacy_pickles
+from .pickler import dump_sending
+from .snapshots import is_by_reference
+
+_PICKLE_BYTES_MAX = 2048
+"""Every task carries the pickle, so a larger closure is exported."""
+_SUSPENDS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+
+
+class Family:
+    """The functions of one code object."""
+
+    def __init__(self, function: Callable[..., Any], qualname: str) -> None:
+        self.function = function
+        """The function to export. It takes the values from find() before a task's arguments."""
+        self.qualname = qualname
+        self.sent: Any = None
+        """The caller keeps the result of the export here."""
+        self.path = list(sys.path)
+
+
+class Families:
+    """The families of one session."""
+
+    def __init__(self) -> None:
+        self._known: dict[CodeType | FunctionType, Family | None] = {}
+
+    def find(self, function: Any) -> tuple[Family, tuple[Any, ...]] | None:
+        """Return a function's family and its leading arguments, or None if it must be exported."""
+        if type(function) is not FunctionType:
+            return None
+        is_imported = is_by_reference(function)
+        code, qualname = function.__code__, function.__qualname__
+        key = function if is_imported else code
+        if key not in self._known:
+            # Most functions are created once, and their tasks should carry nothing extra.
+            class_cache.remember(self._known, key, None)
+            return None
+        values = () if is_imported else _leading_arguments(function)
+        if values is None:
+            return None
+        family = self._known.get(key)
+        # An export tells the workers about new import folders.
+        if family is None or family.qualname != qualname or family.path != sys.path:
+            label = f"{qualname}:{code.co_firstlineno}"
+            family = Family(function if is_imported else partial(call, label), qualname)
+            self._known[key] = family
+        return family, values
+
+
+def _leading_arguments(function: FunctionType) -> tuple[Any, ...] | None:
+    if function.__code__.co_flags & _SUSPENDS:
+        return None
+    try:
+        sent = dump_sending(function)
+    except Exception:
+        if succeeds(partial(dump_sending, function)):
+            raise  # A signal handler has raised it.
+        return None  # The export either succeeds with cloudpickle or reports the cause.
+    if sent is None or sent[1] or sent[2] or len(sent[0]) > _PICKLE_BYTES_MAX:
+        return None
+    data = sent[0]
+    return (_LoadedFirst(data) if class_cache.may_load_class(data) else data,)
+
+
+class _LoadedFirst:
+    """Loads a closure before the other arguments, whose version of a common class must win."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return load_closure, (self._data,)
+
+
+@lru_cache(maxsize=1024)
+def load_closure(data: bytes) -> Any:
+    """Return the closure with this pickle. Stored pickles name this function."""
+    return functions.load(data)
+
+
+def call(label: Any, closure: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a closure. `label` gives each family a function id of its own."""
+    if type(label) is tuple:
+        closure, args = _from_stored_call(label, closure, args)
+    elif type(closure) is bytes:
+        closure = load_closure(closure)
+    return closure(*args, **kwargs)
+
+
+# ------------------------------------------------- readers of what earlier releases have stored
+
+
+def _from_stored_call(
+    counts: tuple[int, int], names: tuple[str, ...], args: tuple[Any, ...]
+) -> tuple[FunctionType, tuple[Any, ...]]:
+    """Split a template and its cells, defaults and globals from the arguments of a call."""
+    template, *given = args
+    cells, defaults = counts[0], sum(counts)
+    end = defaults + len(names)
+    function = _from_template(template, names, given[defaults:end])
+    _fill(function, (given[:cells], tuple(given[cells:defaults])))
+    return function, tuple(given[end:])
+
+
+def one_of(digest: bytes, names: tuple[str, ...], values: list[Any], *state: Any) -> FunctionType:
+    """Return a function from a stored template, its globals, and optionally cells and defaults."""
+    function = _from_template(legacy_pickles.class_of(digest), names, values)
+    if state:
+        _fill(function, state)
+    return function
+
+
+def _from_template(template: Any, names: tuple[str, ...], values: list[Any]) -> FunctionType:
+    namespace = template.__globals__ | dict(zip(names, values, strict=True))
+    closure = tuple(CellType() for _cell in template.__closure__ or ())
+    function = FunctionType(template.__code__, namespace, None, None, closure)
+    function.__qualname__, function.__module__ = template.__qualname__, template.__module__
+    function.__annotations__ = template.__annotations__
+    return function
+
+
+def _fill(function: FunctionType, state: tuple[Any, ...]) -> None:
+    cells, defaults = state
+    for cell, value in zip(function.__closure__ or (), cells, strict=True):
+        cell.cell_contents = value
+    function.__defaults__ = defaults or None

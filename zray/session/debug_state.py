@@ -1,0 +1,193 @@
+"""What a session knows of its objects, tasks and calls, for people who ask what waits.
+
+What    about() says of one object what it waits for and who has it; held() lists what waits for its
+        arguments. All as plain types, with ids as the 16 bytes they are anywhere.
+Never   changes anything. Needs the session's lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable
+from itertools import islice
+from operator import attrgetter
+from typing import Any, TypeVar
+
+from zray.protocol import outcome
+from zray.protocol.ids import object_id, task_number_of
+from zray.protocol.method_names import name_of
+
+from .batches import TaskBatch
+from .dependency_resolver import Waiting
+from .reference_counter import Key
+from .routes import ActorCall, ActorRoute
+from .session import Session
+
+T = TypeVar("T")
+Row = dict[str, Any]
+
+AWAITED_MAX = 16
+"""Of what one call waits for, so many are named."""
+
+_READY = {
+    outcome.STORED: "in shared memory",
+    outcome.ELSEWHERE: "on another node, or on disk",
+    outcome.ERROR: "error",
+    outcome.HOLDING: "a value",
+}
+
+
+def ids_of(session: Session, keys: Iterable[Key]) -> list[bytes]:
+    """Return the ids of some keys, the first of them."""
+    return [session.references.id_of(key) for key in islice(keys, AWAITED_MAX)]
+
+
+def about(session: Session, identity: bytes) -> dict[str, Any]:
+    """Return what is known here of an object, or of the task or call that makes it.
+
+    ``state`` says which of these it is: READY, HELD (waits for ``waits_for``), GATHERING, LEASE
+    (waits for a worker of its own), AT_WORKER, SUBMITTED (the node has it), BEHIND (an earlier
+    call of this process to the actor waits for its arguments), WAITS_FOR_ACTOR, SENT, AWAITED
+    (another process or the node knows), UNKNOWN.
+    """
+    key = session.references.key_of(identity)
+    found = session.results.get(key)
+    if found is not None:
+        return {"state": "READY", "how": _READY.get(found[0], "a value")}
+    if not isinstance(key, int):
+        is_here = session.references.is_shared(key)
+        return {"state": "AWAITED" if is_here else "UNKNOWN"}
+    number = task_number_of(key)
+    held = _held_of(session, number)
+    if held is not None:
+        return {**_held(session, held), "state": "HELD"}
+    batch = session.tasks.batch_of(number)
+    if batch is not None:
+        return _submitted(session, batch, number)
+    for task_class in session.tasks.open.values():
+        if 0 <= number - task_class.open_first < len(task_class.open_calls):
+            return {"state": "GATHERING", "name": session.tasks.name_of(number)}
+    route = session.actors.by_number.get(number)
+    if route is not None:
+        return _called(session, route, route.pending[number])
+    return {"state": "AWAITED" if session.references.is_shared(key) else "UNKNOWN"}
+
+
+def _held_of(session: Session, number: int) -> Waiting | None:
+    for call in session.resolver.calls():
+        if 0 <= number - call.origin.first < call.origin.tasks:
+            return call
+    return None
+
+
+def _submitted(session: Session, batch: TaskBatch, number: int) -> dict[str, Any]:
+    known = {"name": batch.name_of(number)}
+    if batch.target is not None:
+        return {**known, "state": "AT_WORKER", "worker": batch.target}
+    if batch.first in session.tasks.leases.waiting:
+        return {**known, "state": "LEASE"}
+    return {**known, "state": "SUBMITTED", "first": batch.first}
+
+
+def _called(session: Session, route: ActorRoute, call: ActorCall) -> dict[str, Any]:
+    known: dict[str, Any] = {"name": _label(route, call.method), "actor": route.actor}
+    first = session.actors.held_behind(route, call)
+    if first is not None:
+        return {
+            **known,
+            "state": "BEHIND",
+            "waits_for": [object_id(session.process, first.number)],
+        }
+    if route.process is None:
+        return {**known, "state": "WAITS_FOR_ACTOR"}
+    ahead = sum(number < call.number for number in route.pending)
+    return {**known, "state": "SENT", "worker": route.process, "ahead": ahead}
+
+
+def _held(session: Session, held: Waiting) -> dict[str, Any]:
+    _first, _count, name, actor = held.origin
+    return {
+        "name": _label(session.actors.routes.get(actor), name),
+        "actor": actor,
+        "since_s": session.resolver.clock() - held.since,
+        "waits_for": ids_of(session, held.ref_args),
+    }
+
+
+def _label(route: ActorRoute | None, method: str | bytes) -> str:
+    """Return Class.method, as the worker calls it that runs it; of a task its function."""
+    name = name_of(method)
+    return name if route is None or not route.class_name else f"{route.class_name}.{name}"
+
+
+def folded(
+    items: Iterable[T],
+    listed: int,
+    row_of: Callable[[T], Row],
+    kind_of: Callable[[T], Hashable],
+    count_of: Callable[[T], int] = lambda _item: 1,
+) -> list[Row]:
+    """Return rows whose "count" fields add up to all tasks, although few of them are listed.
+
+    Args:
+        items: tasks, calls or batches, oldest first.
+        listed: so many get a row each. The others get one row per kind: that of the oldest.
+        row_of: makes the row of an item.
+        kind_of: is the same for items that may share a row.
+        count_of: returns the number of tasks in an item.
+    """
+    rest = iter(items)
+    rows = [{**row_of(item), "count": count_of(item)} for item in islice(rest, listed)]
+    kinds: dict[Hashable, Row] = {}
+    for item in rest:
+        kind = kind_of(item)
+        if kind not in kinds:
+            kinds[kind] = {**row_of(item), "count": 0}
+        kinds[kind]["count"] += count_of(item)
+    return [*rows, *kinds.values()]
+
+
+def held(session: Session, listed: int) -> list[Row]:
+    """Return folded() rows of what waits for arguments in this process: tasks, calls, actors."""
+    # The waiting items of one map share their origin.
+    calls = {call.origin: call for call in session.resolver.calls() if call.ref_args}
+    rows = folded(
+        calls,
+        listed,
+        lambda origin: {
+            **_held(session, calls[origin]),
+            "task": object_id(session.process, origin.first),
+        },
+        attrgetter("name", "actor"),
+        attrgetter("tasks"),
+    )
+    behind = (
+        (route, call)
+        for route in session.actors.routes.values()
+        for line in route.unready.values()
+        for call in line
+        if call.arguments is not None and call.number in route.pending
+    )
+    return rows + _folded_calls(session, behind, listed)
+
+
+def unsent(session: Session, listed: int) -> list[Row]:
+    """Return folded() rows of the calls whose actor has no worker, or is too far behind."""
+    actors = session.actors
+    calls = (
+        (route, route.pending[number])
+        for route in actors.routes.values()
+        if route.process is None or route.process in actors.behind
+        for _actor, number, *_rest in route.outgoing
+    )
+    return _folded_calls(session, calls, listed)
+
+
+def _folded_calls(
+    session: Session, calls: Iterable[tuple[ActorRoute, ActorCall]], listed: int
+) -> list[Row]:
+    def row_of(item: tuple[ActorRoute, ActorCall]) -> Row:
+        route, call = item
+        task = object_id(session.process, call.number)
+        return {"task": task, "name": _label(route, call.method), "actor": route.actor}
+
+    return folded(calls, listed, row_of, lambda item: (item[0], item[1].method))

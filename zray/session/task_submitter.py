@@ -1,0 +1,500 @@
+"""The tasks that one process has submitted: batching, routing, outcomes and retries.
+
+Tasks of one class (a function with its options) gather in an open batch, which is one message and
+one queue entry. A batch goes to a leased worker (worker_leases.py) or to the node. Workers send
+outcomes straight to the submitter. So after a worker has died, the session asks the node which
+tasks it no longer has, and submits those again. The I/O layer decides when to flush and to ask.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import accumulate
+from typing import Any
+
+import msgpack
+
+from zray.errors import RemoteProtocolError
+from zray.interrupts.atomic import at_once
+from zray.protocol import messages
+from zray.protocol.ids import ObjectId, ProcessId, return_number
+from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORTH_A_WORKER_US
+from zray.protocol.packing import pack_bytes, packb
+from zray.protocol.specs import TaskSpec
+
+from .batches import MODE_CALLS, TaskBatch, TaskClass
+from .outbox import Outbox
+from .ready_tasks import HeldNumbers, ReadyTasks
+from .reference_counter import Key, References
+from .worker_leases import WorkerLeases
+
+
+class Tasks:
+    """The tasks that this process submitted. Methods need the session's lock."""
+
+    def __init__(
+        self, node: ProcessId, results: dict[Key, bytes], references: References, outbox: Outbox
+    ) -> None:
+        self.node = node
+        self.results = results
+        self.references = references
+        self.outbox = outbox
+        self.next_number = 1
+        self.classes: list[TaskClass] = []
+        self.open: dict[int, TaskClass] = {}
+        self.ready = ReadyTasks()
+        self.held_numbers = HeldNumbers(self.take_numbers)
+        self.batches: dict[int, TaskBatch] = {}
+        self.cancelled: dict[int, bytes] = {}
+        """What becomes of tasks that are cancelled at a leased worker, should it give them back."""
+        self.leases = WorkerLeases(outbox, references, self.batches, self.enqueue)
+        self.split_values: Callable[[bytes, int], bytes] = lambda values, _item: values
+        """Set by the shell: pick one item out of a pickled list, as an outcome."""
+
+    # -- submitting --------------------------------------------------------------------------
+
+    def declare(self, spec: TaskSpec) -> TaskClass:
+        """Give a function with its options a number and tell the node."""
+        task_class = TaskClass(len(self.classes), spec)
+        made = (partial(self.classes.append, task_class),)
+        self.outbox.call(messages.DECLARE_CLASS, task_class.number, spec, then=made)
+        return task_class
+
+    def take_numbers(self, count: int = 1) -> int:
+        """Return the first of ``count`` fresh numbers."""
+        first = self.next_number
+        self.next_number = first + count
+        return first
+
+    def submit(
+        self,
+        task_class: TaskClass,
+        arguments: bytes,
+        keep: object,
+        inputs: Sequence[ObjectId] = (),
+    ) -> int:
+        """Add one task to its class's open batch, whose inputs it shares; returns its number."""
+        calls = task_class.open_calls
+        if inputs != task_class.open_inputs:
+            if calls:
+                self._close(task_class)
+                calls = task_class.open_calls
+            task_class.open_inputs = inputs
+        if not calls:
+            # The block is given back when the batch closes, unless somebody numbered on.
+            task_class.open_first = self.next_number
+            self.next_number += BATCH_TASKS_MAX
+            self.open[task_class.number] = task_class
+        number = task_class.open_first + len(calls)
+        task_class.open_bytes += len(arguments)
+        if keep is not None:
+            task_class.open_keep.append(keep)
+        calls.append(arguments)  # Last: from here on it is submitted, whoever is cut off.
+        if len(calls) >= task_class.together or task_class.open_bytes >= BATCH_BYTES_MAX:
+            self._close(task_class)
+        return number
+
+    def close_ready(self) -> None:
+        """Make batches of the tasks that have become ready."""
+        for first, tasks in self.ready.batches():
+            made = self.batches.get(first)  # It exists if an exception has interrupted this loop.
+            if made is not None:
+                self.ready.left(first, made.count)
+                continue
+            classes, calls, keeps, inputs = zip(*tasks, strict=True)
+            closed = partial(self.ready.left, first, len(tasks))
+            self._route(
+                classes[0], first, calls, [each for each in keeps if each], inputs[0], closed
+            )
+
+    def map_batch(
+        self, task_class: TaskClass, mode: int, count: int, keep: list[object]
+    ) -> TaskBatch:
+        """Return a batch for ``count`` items of a map, which has no payload yet."""
+        batch = TaskBatch(task_class, self.take_numbers(count), count, mode, b"", keep)
+        batch.values = []
+        return batch
+
+    def submit_batch(self, batch: TaskBatch) -> None:
+        """Send a batch made by map_batch()."""
+        if not batch.sent:
+            self.leases.bypassed(batch.task_class, batch.count)
+            self.batches[batch.first] = batch
+            self.enqueue(batch, 0, batch.count)
+
+    def watch_item(self, batch: TaskBatch, item: int) -> int:
+        """Make one item of a map an object of its own, now or when it arrives."""
+        number = batch.first + item
+        if item not in batch.watched:
+            batch.watched.add(item)
+            for low, count, values in batch.values or ():
+                if low <= item < low + count:
+                    self.references.arrived(number, self.split_values(values, item - low))
+        return number
+
+    def abandon(self, batches: list[TaskBatch], made: frozenset[int]) -> None:
+        """A map's sequence is gone: outcomes that nobody else refers to go with it."""
+        start = 0
+        for batch in batches:
+            batch.abandoned = True
+            batch.values = []
+            numbers = range(batch.first, batch.first + batch.count)
+            # C code looks at each of a million items. Few have outcomes outside the batch's values.
+            for number in filter(self.results.__contains__, numbers):
+                if start + number - batch.first not in made:
+                    self.references.garbage.append(number)
+            start += batch.count
+
+    def close_open(self) -> None:
+        """Turn every open batch into messages."""
+        for task_class in list(self.open.values()):
+            self._close(task_class)
+
+    def are_open_and_quick(self) -> bool:
+        """Whether tasks wait to be sent that take less than their message does (any thread)."""
+        return any(each.each_us < WORTH_A_WORKER_US for each in list(self.open.values()))
+
+    def cancel(self, number: int, found: bytes) -> bool:
+        """End a task that waits for a lease with the outcome `found`; False if it has been sent."""
+        self.close_open()
+        batch = self.batch_of(number)
+        if batch is None:
+            return False
+        if batch.count == 1 and batch.first in self.leases.waiting:
+            self.failed(batch, 0, found)
+            return True
+        self.leases.withdraw(batch)
+        if batch.target is not None:
+            self.cancelled[number] = found
+        return False
+
+    def _close(self, task_class: TaskClass) -> None:
+        first, calls = task_class.open_first, task_class.open_calls
+        keep, inputs = task_class.open_keep, task_class.open_inputs
+        self._route(task_class, first, calls, keep, inputs, partial(self._closed, task_class))
+        if self.next_number == first + BATCH_TASKS_MAX:
+            self.next_number = first + len(calls)
+
+    def _closed(self, task_class: TaskClass) -> None:
+        task_class.open_calls, task_class.open_keep, task_class.open_bytes = [], [], 0
+        self.open.pop(task_class.number, None)
+
+    def _route(
+        self,
+        task_class: TaskClass,
+        first: int,
+        calls: Sequence[bytes],
+        keep: list[object],
+        inputs: Sequence[ObjectId],
+        closed: Callable[[], None],
+    ) -> None:
+        """Split tasks into batches for leased workers, or send them to the node as one.
+
+        `closed` is called after the batches exist and before they are sent: mend() relies on that.
+        """
+        sizes: list[int] = []
+        # A task with remote inputs is better off where those are.
+        if task_class.may_lease and not inputs:
+            sizes = self.leases.plan(task_class, len(calls))
+        else:
+            self.leases.bypassed(task_class, len(calls))
+        if len(sizes) <= 1:
+            batch = TaskBatch(task_class, first, len(calls), MODE_CALLS, pack_bytes(calls), keep)
+            batch.inputs, self.batches[first] = inputs, batch
+            closed()
+            return self.leases.submit(batch) if sizes else self.enqueue(batch, 0, batch.count)
+        made: dict[int, TaskBatch] = {}
+        for size, end in zip(sizes, accumulate(sizes), strict=True):
+            number, payload = first + end - size, pack_bytes(calls[end - size : end])
+            made[number] = TaskBatch(task_class, number, size, MODE_CALLS, payload, keep)
+        self.batches.update(made)
+        closed()
+        for batch in made.values():
+            self.leases.submit(batch)
+
+    def enqueue(
+        self,
+        batch: TaskBatch,
+        low: int,
+        high: int,
+        *,
+        times: int = 0,
+        then: Sequence[Callable[[], object]] = (),
+    ) -> None:
+        """Send the unfinished items of a range to the node; `times` counts earlier attempts."""
+        retries = batch.task_class.max_retries
+        left = retries if retries < 0 else max(0, retries - times)
+        row: list[Any] = [batch.task_class.number, batch.first, batch.count, low, high, batch.mode]
+        row += [left, list(batch.inputs)] if batch.inputs else [left]
+        noted: list[Callable[[], object]] = [*then, partial(setattr, batch, "sent", True)]
+        noted.append(partial(setattr, batch, "target", None))
+        if times:
+            noted.append(partial(batch.resent.update, dict.fromkeys(range(low, high), times)))
+        rows = [row]
+        if batch.done.find(1, low, high) >= 0:  # One message, so that no exception splits them.
+            spans = ((max(start, low), min(end, high)) for start, end in batch.missing())
+            rows = [[*row[:3], start, end, *row[5:]] for start, end in spans if start < end]
+        payloads = (batch.payload,) * len(rows)
+        self.outbox.message(self.node, messages.SUBMIT, rows, payloads=payloads, then=noted)
+
+    # -- outcomes ----------------------------------------------------------------------------
+
+    def replied(self, numbers: list[int], outcomes: list[bytes], special: bool) -> None:
+        """REPLIES: outcomes of single tasks that went to a leased worker."""
+        references = self.references  # The first case below saves 5 % of a synchronous task.
+        is_plain = not (special or references.dropped or references.publish or references.doubtful)
+        for number, found in zip(numbers, outcomes, strict=True):
+            batch = self.batches.get(number)
+            if is_plain and batch is not None and batch.done == b"\0" and not batch.abandoned:
+                self.results[number] = found
+                references.heard((number,))
+                batch.done[0] = 1
+                self._finish(batch)
+            else:
+                self.results_arrived(number, 0, 1, [found], special)
+
+    def results_arrived(
+        self, first: int, low: int, count: int, outcomes: list[bytes], special: bool
+    ) -> None:
+        """RESULTS: outcomes of consecutive tasks of a batch, ``returns`` for each."""
+        batch = self.batches.get(first)
+        if batch is None:
+            self._results_again(first + low, count, outcomes)
+            return
+        references, returns = self.references, max(1, batch.task_class.returns)
+        if not 0 <= low < low + count <= batch.count or len(outcomes) != count * returns:
+            raise RemoteProtocolError(
+                f"{len(outcomes)} RESULTS of items {low} to {low + count} of {batch.count}"
+            )
+        if batch.done.find(1, low, low + count) >= 0:
+            if count == 1:
+                self._results_again(first + low, count, outcomes)
+                return
+            # After a crash the steps of two executions need not begin at the same items.
+            for item in range(count):
+                self.results_arrived(
+                    first, low + item, 1, outcomes[item * returns : (item + 1) * returns], special
+                )
+            return
+        number = first + low
+        numbers: Sequence[int] = range(number, number + count)
+        if returns > 1:
+            indices = range(returns)
+            numbers = [return_number(task, index) for task in numbers for index in indices]
+        if special or references.dropped or references.publish or references.doubtful:
+            for each, found in zip(numbers, outcomes, strict=True):
+                references.arrived(each, found)
+        else:
+            self.results.update(zip(numbers, outcomes, strict=True))
+            references.heard(numbers)
+        if batch.abandoned:
+            self.references.garbage.extend(
+                number + item for item in range(count) if low + item not in batch.watched
+            )
+        self._mark(batch, low, count)
+
+    def timed(self, first: int, count: int, busy_us: int) -> None:
+        """So many tasks of a batch have taken so long."""
+        batch = self.batches.get(first)
+        if batch is not None and count > 0:
+            batch.task_class.took(busy_us / count, count)
+
+    def _results_again(self, number: int, count: int, outcomes: list[bytes]) -> None:
+        """A second execution after a crash: the first outcome stands."""
+        returns = len(outcomes) // count if count > 0 else 1
+        for position, found in enumerate(outcomes):
+            index, task = position % returns, position // returns
+            self.references.arrived_again(return_number(number + task, index), found)
+
+    def map_arrived(self, first: int, low: int, count: int, values: bytes) -> None:
+        """MAP_RESULTS: one pickled list with the values of consecutive items."""
+        batch = self.batches.get(first)
+        if batch is None:
+            return  # A second execution after a crash: the first outcome stands.
+        if self.references.doubtful:
+            self.references.over(range(first + low, first + low + count))
+        if not 0 <= low < low + count <= batch.count:
+            raise RemoteProtocolError(
+                f"MAP_RESULTS of items {low} to {low + count} of {batch.count}"
+            )
+        if batch.done.find(1, low, low + count) >= 0:
+            for item in range(count):
+                if not batch.done[low + item]:
+                    if not batch.abandoned or low + item in batch.watched:
+                        self.references.arrived(first + low + item, self.split_values(values, item))
+                    self._mark(batch, low + item, 1)
+            return
+        if batch.values is not None and not batch.abandoned:
+            batch.values.append((low, count, values))
+        for item in batch.watched:
+            if low <= item < low + count:
+                self.references.arrived(batch.first + item, self.split_values(values, item - low))
+        self._mark(batch, low, count)
+
+    def _mark(self, batch: TaskBatch, low: int, count: int) -> None:
+        batch.done[low : low + count] = b"\1" * count
+        if batch.done.find(0) < 0:
+            self._finish(batch)
+
+    def _finish(self, batch: TaskBatch) -> None:
+        """Every item has its outcome."""
+        self.leases.finished(batch)
+        if self.cancelled:
+            for number in range(batch.first, batch.first + batch.count):
+                self.cancelled.pop(number, None)
+        batch.keep = []
+        batch.payload = b""
+        del self.batches[batch.first]
+
+    def failed(self, batch: TaskBatch, item: int, outcome_bytes: bytes) -> None:
+        """End one item with an error outcome."""
+        if batch.done[item]:
+            return
+        number = batch.first + item
+        for index in range(max(1, batch.task_class.returns)):
+            self.references.arrived(return_number(number, index), outcome_bytes)
+        if batch.abandoned and item not in batch.watched:
+            self.references.garbage.append(number)
+        self._mark(batch, item, 1)
+
+    def batch_of(self, number: int) -> TaskBatch | None:
+        """Return the outstanding batch that holds this task number."""
+        batch = self.batches.get(number)
+        if batch is not None:
+            return batch
+        for batch in self.batches.values():
+            if batch.first <= number < batch.first + batch.count:
+                return batch
+        return None
+
+    def name_of(self, number: int) -> str:
+        """Return the name of a task that was submitted and has no outcome yet, else ""."""
+        for task_class in self.open.values():
+            if 0 <= number - task_class.open_first < len(task_class.open_calls):
+                return task_class.name_in(task_class.open_calls[number - task_class.open_first])
+        batch = self.batch_of(number)
+        return "" if batch is None else batch.name_of(number)
+
+    def is_queued(self, number: int) -> bool:
+        """Return whether this batch is the node's and none of it has an outcome yet."""
+        batch = self.batches.get(number)
+        return batch is not None and batch.target is None and batch.done.find(1) < 0
+
+    def is_outstanding(self, number: int) -> bool:
+        """Return whether task ``number`` has been submitted and has no outcome yet."""
+        batch = self.batch_of(number)
+        return batch is not None and not batch.done[number - batch.first]
+
+    # -- deaths --------------------------------------------------------------------------------
+
+    def worker_died(self, worker: ProcessId, reason: str) -> list[TaskBatch]:
+        """A worker is gone: returns leased batches that may not run again (max_retries 0)."""
+        self.leases.held.pop(worker, None)
+        ran = [batch for batch in self.batches.values() if batch.target == worker]
+        lost = [(batch, low, high) for batch in ran for low, high in batch.missing()]
+        return [batch for batch, low, high in lost if self.again(batch, low, high)]
+
+    def again(self, batch: TaskBatch, low: int, high: int) -> list[tuple[int, int]]:
+        """Submit items once more; returns the ranges whose retries are used up."""
+        retries, resent = batch.task_class.max_retries, batch.resent
+        spent = []
+        while low < high:
+            times, end = resent.get(low, 0), low + 1
+            while end < high and resent.get(end, 0) == times:
+                end += 1
+            if 0 <= retries <= times:
+                spent.append((low, end))
+            else:
+                self.enqueue(batch, low, end, times=times + 1)
+            low = end
+        return spent
+
+    def given_back(self, worker: ProcessId, first: int, low: int, high: int) -> None:
+        """GIVEN_BACK: a leased worker has requeued the end of a batch. The node gets it."""
+        batch = self.batches.get(first)
+        if batch is None or batch.target != worker or not 0 <= low < high <= batch.count:
+            return  # The worker has died since, or this message is handled a second time.
+        self.leases.stalled(worker)
+        if low:
+            calls = msgpack.unpackb(batch.payload)
+            rest = TaskBatch(
+                batch.task_class,
+                first + low,
+                high - low,
+                MODE_CALLS,
+                packb(calls[low:]),
+                batch.keep,
+            )
+            at_once(
+                partial(self.batches.__setitem__, rest.first, rest),
+                partial(setattr, batch, "count", low),
+                partial(setattr, batch, "payload", packb(calls[:low])),
+                partial(setattr, batch, "done", batch.done[:low]),
+            )
+            if batch.done.find(0) < 0:
+                self._finish(batch)
+        else:
+            rest = batch
+            self.leases.finished(batch)
+            rest.sent, rest.target = False, None  # From here on mend() would send it.
+        if not rest.sent:
+            self._requeue(rest)
+
+    def _requeue(self, batch: TaskBatch) -> None:
+        """Send an unsent batch to the node, without the tasks that were cancelled at a worker."""
+        for item in range(batch.count) if self.cancelled else ():
+            if (found := self.cancelled.get(batch.first + item)) is not None:
+                self.failed(batch, item, found)
+                self.cancelled.pop(batch.first + item, None)
+        if batch.done.find(0) >= 0:
+            self.enqueue(batch, 0, batch.count)
+
+    def unfinished(self) -> list[list[int]]:
+        """Return [first, low, high] of everything the node should have: for RECONCILE."""
+        return [
+            [batch.first, low, high]
+            for batch in self.batches.values()
+            if batch.target is None and batch.first not in self.leases.waiting
+            for low, high in batch.missing()
+        ]
+
+    def mend(self) -> None:
+        """Complete what an exception has left half done."""
+        self.close_ready()
+        for task_class in self.classes:
+            made = self.batches.get(task_class.open_first) if task_class.open_calls else None
+            if made is not None and made.task_class is task_class:
+                self._closed(task_class)
+            if task_class.open_calls:
+                self.open[task_class.number] = task_class
+            else:
+                self.open.pop(task_class.number, None)
+        for batch in list(self.batches.values()):
+            if batch.done.find(0) < 0:
+                self._finish(batch)
+            elif not batch.sent and batch.first not in self.leases.waiting:
+                self._requeue(batch)
+        self.leases.mend()
+
+    # -- for people and tests ----------------------------------------------------------------
+
+    def statistics(self) -> dict[str, int]:
+        """Return counts for status and tests."""
+        return {
+            "outstanding_tasks": sum(batch.done.count(0) for batch in self.batches.values()),
+            "open_tasks": sum(len(each.open_calls) for each in self.open.values()),
+            "leases": len(self.leases.held),
+        }
+
+    def check(self) -> None:
+        """Raise AssertionError where an invariant is broken."""
+        for first, batch in self.batches.items():
+            assert batch.first == first
+            assert batch.done.find(0) >= 0, f"batch {first:x} is over and not forgotten"
+            assert first + batch.count <= self.next_number, "a number given out twice"
+        for number, task_class in self.open.items():
+            assert task_class.number == number
+            assert 0 < len(task_class.open_calls) < BATCH_TASKS_MAX, "an open batch, empty or full"
+            assert task_class.open_first + len(task_class.open_calls) <= self.next_number
+        for task_class in self.classes:
+            assert bool(task_class.open_calls) == (task_class.number in self.open)
+        self.leases.check()

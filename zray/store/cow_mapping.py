@@ -1,0 +1,232 @@
+"""Copy-on-write mappings of the store, so that a reader's writes stay private.
+
+An Overlay maps the whole segment with MAP_PRIVATE. Reading copies nothing. The first write to a
+page makes the kernel copy it, and give_back() discards those copies when the extent's last array is
+gone. An extent has one reader at a time in each overlay, so two gets of one object do not see each
+other's writes. PageWatch detects private pages, so that unmodified pages can stay mapped.
+
+mlockall() makes a private copy of every page, and those copies go stale when an extent is reused.
+A canary page in front of each overlay detects this.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import itertools
+import mmap
+import os
+import weakref
+from resource import RUSAGE_SELF, getrusage
+from typing import Any
+
+from zray._syscalls import libc
+
+from .memfd import PAGE_BYTES, memory_file
+
+_MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)
+"""Pages are counted when they are written to. Otherwise a store of more than half the memory could
+not be mapped twice."""
+_MAP_FIXED = 0x10
+_READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
+_MADV_DONTNEED = 4
+_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_MAP_FAILED = ctypes.c_void_p(-1).value
+_MINOR_FAULTS, _MAJOR_FAULTS = 6, 7
+"""Places in what getrusage returns: read by number in half the time."""
+_ENTRY_BYTES = 8
+_LOOK_BYTES = 64 << 20
+"""So much of a view is looked at with one read of the page map."""
+_UNWRITTEN = bytes(byte for byte in range(256) if not byte & 0xC0 or byte & 0x20)
+"""Highest bytes of a page's entry that say: not there (neither 0x80 nor 0x40), or of a file (0x20).
+A page that was written to is in memory or in the swap space, and of no file."""
+
+
+class PageWatch:
+    """Tells whether this process has written to pages of its private mappings.
+
+    The first write to a page is a page fault, and the kernel counts those: as long as the count
+    stands still nothing has been written, in views of any size. Else its page map tells the two
+    kinds of pages apart, for 30 ns a page. Where one of the two does not tell the truth about a
+    page that was written to for a try, as in sandboxes that only look like Linux, every view
+    counts as written to.
+
+    Raises OSError where this process has no descriptor or memory left for a try: the next one may.
+    """
+
+    def __init__(self) -> None:
+        self.faults = 0
+        """How many there had been when somebody looked last."""
+        self._page_map = -1
+        self.canary_file = memory_file()
+        """One page. A private mapping of it shows what ``canary`` shows until it is copied."""
+        try:
+            os.ftruncate(self.canary_file, PAGE_BYTES)
+            page = _mapped(self.canary_file, PAGE_BYTES, _READ_WRITE, mmap.MAP_SHARED)
+            self.canary = ctypes.c_uint64.from_buffer(page)
+            self.serials = itertools.count(1)
+            self._open_page_map()
+        except OSError:
+            self.close()
+            raise
+
+    def _open_page_map(self) -> None:
+        try:
+            self._page_map = os.open("/proc/self/pagemap", os.O_RDONLY | os.O_CLOEXEC)
+        except OSError as error:
+            if error.errno in _SHORTAGES:
+                raise
+            return
+        if not self._is_right():
+            self._close_page_map()
+
+    def _is_right(self) -> bool:
+        """Write to a private page, and return whether the write is detected."""
+        page = _mapped(self.canary_file, PAGE_BYTES, _READ_WRITE, mmap.MAP_PRIVATE)
+        address = ctypes.addressof(page)
+        byte = page[0]  # Now it is mapped, and not written to.
+        before, unwritten = self.count_faults(), not self.wrote(address, PAGE_BYTES)
+        page[0] = byte + 1
+        counted = self.count_faults() > before
+        return unwritten and counted and self.wrote(address, PAGE_BYTES)
+
+    def count_faults(self) -> int:
+        """Return how many page faults this process has had; -1 where nobody can tell."""
+        if self._page_map < 0:
+            return -1
+        usage: Any = getrusage(RUSAGE_SELF)
+        count: int
+        self.faults = count = usage[_MINOR_FAULTS] + usage[_MAJOR_FAULTS]
+        return count
+
+    def wrote(self, address: int, nbytes: int) -> bool:
+        """Return whether any page of this memory is a copy made for this process, as far as known.
+
+        Args:
+            address: of private memory.
+            nbytes: its length.
+        """
+        first, end = address // PAGE_BYTES, -(-(address + nbytes) // PAGE_BYTES)
+        for start in range(first, end, _LOOK_BYTES // PAGE_BYTES):
+            count = min(end - start, _LOOK_BYTES // PAGE_BYTES)
+            try:
+                entries = os.pread(self._page_map, count * _ENTRY_BYTES, start * _ENTRY_BYTES)
+            except OSError:
+                return True
+            highest = entries[_ENTRY_BYTES - 1 :: _ENTRY_BYTES]
+            if len(highest) != count or highest.translate(None, _UNWRITTEN):
+                return True
+        return False
+
+    def close(self) -> None:
+        """Close the descriptors; from now on every view counts as written to."""
+        self._close_page_map()
+        if self.canary_file >= 0:
+            os.close(self.canary_file)
+            self.canary_file = -1
+
+    def _close_page_map(self) -> None:
+        if self._page_map >= 0:
+            os.close(self._page_map)
+            self._page_map = -1
+
+
+class Overlay:
+    """One private mapping of the whole segment, or of an extent on disk."""
+
+    def __init__(
+        self, descriptor: int, nbytes: int, watch: PageWatch, *, first: int = 0, at: int = 0
+    ) -> None:
+        """Map it.
+
+        Args:
+            descriptor: of the file; it need not be writable.
+            nbytes: how much of it: the size of the segment.
+            watch: tells which views were written to.
+            first: the offset of its first byte, as extents are named.
+            at: where that byte is in the file.
+
+        Raises:
+            OSError: there is no address space, or the system promises no memory that it might not
+                have (vm.overcommit_memory=2), or mlockall(MCL_FUTURE) would copy the whole file.
+        """
+        self.watch = watch
+        # mlockall() copies pages in the order of their addresses. The canary comes first, so it
+        # also detects a call that another thread has not finished.
+        self.memory: Any = _mapped(-1, PAGE_BYTES + nbytes, 0, mmap.MAP_PRIVATE | mmap.MAP_ANON)
+        """The canary page and the file; unmapped when this and the last array over it are gone."""
+        address = ctypes.addressof(self.memory)
+        map_private_over(address, watch.canary_file, PAGE_BYTES)
+        self._canary = ctypes.c_uint64.from_address(address)
+        if self.is_stale():
+            raise OSError(errno.EAGAIN, "this process locks all new mappings into memory")
+        map_private_over(address + PAGE_BYTES, descriptor, nbytes, at)
+        self.first = first - PAGE_BYTES
+        """The offset that the first byte of ``memory`` would have."""
+        self.address = address - self.first
+        """Where offset 0 would be."""
+        self.taken: dict[int, int] = {}
+        """Offsets of extents that are being read here, each with its reader. setdefault() takes one
+        and pop() gives it back, each in one step under the GIL: readers need no lock, which the
+        garbage collector could not wait for."""
+
+    def is_stale(self) -> bool:
+        """Return whether mlockall() has copied the pages, so that they miss later changes."""
+        watch = self.watch
+        watch.canary.value = serial = next(watch.serials)
+        return self._canary.value < serial
+
+    def give_back(self, offset: int, nbytes: int, faults: int) -> bool:
+        """Drop what was written to an extent whose reader is gone, and let the next one in.
+
+        Args:
+            offset: where the extent begins.
+            nbytes: how much of it was read.
+            faults: the watch's count when the reader came, or an earlier one.
+
+        Returns:
+            bool: False where the pages could not be dropped: nobody else may read here then.
+        """
+        if not self.put_right(offset, nbytes, faults):
+            return False
+        self.taken.pop(offset, None)
+        return True
+
+    def put_right(self, offset: int, nbytes: int, faults: int) -> bool:
+        """Drop what a reader has written; the arguments and the result are give_back()'s."""
+        watch, address = self.watch, self.address + offset
+        return (
+            watch.count_faults() == faults
+            or not watch.wrote(address, nbytes)
+            or not libc().madvise(address, nbytes, _MADV_DONTNEED)
+        )
+
+
+def keep_open(descriptor: int) -> object:
+    """Return an object that keeps an open file description alive without using a descriptor."""
+    return _mapped(descriptor, PAGE_BYTES, 0, mmap.MAP_PRIVATE)
+
+
+def map_private_over(address: int, descriptor: int, nbytes: int, at: int = 0) -> None:
+    """Atomically replace the memory at an address by a copy-on-write mapping of a file."""
+    _mmap(address, nbytes, _READ_WRITE, mmap.MAP_PRIVATE | _MAP_FIXED, descriptor, at=at)
+
+
+def _mapped(descriptor: int, nbytes: int, protection: int, flags: int) -> Any:
+    """Return a new mapping as a ctypes array, which unmaps it when it is garbage collected."""
+    # mmap.mmap would keep a descriptor open for each mapping.
+    address = _mmap(None, nbytes, protection, flags, descriptor)
+    memory = (ctypes.c_ubyte * nbytes).from_address(address)
+    unmap = weakref.finalize(memory, libc().munmap, address, nbytes)
+    unmap.atexit = False  # Arrays may be alive until the process ends.
+    return memory
+
+
+def _mmap(
+    address: int | None, nbytes: int, protection: int, flags: int, descriptor: int, *, at: int = 0
+) -> int:
+    mapped = libc().mmap(address, nbytes, protection, flags | _MAP_NORESERVE, descriptor, at)
+    if mapped == _MAP_FAILED:
+        code = ctypes.get_errno()
+        raise OSError(code, f"cannot map {nbytes} bytes: {os.strerror(code)}")
+    return int(mapped)

@@ -1,0 +1,288 @@
+"""Zero-copy views of the store: each reader gets a private one, and its release is reported.
+
+view() finds an overlay (a copy-on-write mapping) in which no other reader uses the extent, or maps
+a new one. When the last array over the view is gone, its writes are discarded and on_release is
+called. That path takes no lock, because the garbage collector may run it at any point. Where a
+mapping is impossible or unsafe, view() returns a copy. Views stay valid after close() and in forked
+children: see client_locks.py and forked_views.py.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import threading
+import weakref
+from collections.abc import Callable
+from sys import getrefcount
+from typing import Any, Protocol, cast
+
+from zray.errors import ForkedProcessError, NotInitializedError, OutOfMemoryError
+from zray.protocol.outcome import ON_DISK
+
+from .client_locks import narrow_to, reopen_locked
+from .cow_mapping import Overlay, PageWatch, keep_open
+from .fallback_allocation import DiskExtents
+from .forked_views import ForkedViews
+from .memfd import PAGE_BYTES
+
+OVERLAYS_MAX = 1000
+"""Views of one object at a time that cost no copy. Each overlay is one mapping of the 65530 that a
+process may have, takes the segment's size of address space, and its own 0.2 % of what is read."""
+
+
+class _Root(Protocol):
+    """A numpy array of bytes over an extent."""
+
+    nbytes: int
+
+
+class _Watch(weakref.ref[_Root]):
+    """A weak reference to the root of a view, with what to do when the view is gone."""
+
+    __slots__ = ("key", "on_release", "place")
+    key: int
+    place: tuple[Overlay, int, int, int]
+    """Its overlay, offset and length, and how many page faults there had been."""
+    on_release: Callable[[], Any]
+
+
+class KeptView:
+    """A view that its next reader gets again, for a fifth of what another one costs.
+
+    One thread at a time has it: who takes it from where it is kept.
+    """
+
+    __slots__ = ("_root", "_watch")
+
+    def __init__(self, root: _Root, watch: _Watch) -> None:
+        self._root = root
+        self._watch = watch
+
+    def again(self) -> memoryview | None:
+        """Return the bytes as they were at first; None: somebody still has what was read here."""
+        if getrefcount(self._root) > 2:  # Ours, and that of the question.
+            return None
+        overlay, offset, nbytes, faults = self._watch.place
+        if overlay.watch.count_faults() != faults:
+            if not overlay.put_right(offset, nbytes, faults):
+                return None
+            self._watch.place = (overlay, offset, nbytes, overlay.watch.faults)
+        root: Any = self._root
+        return memoryview(root)
+
+
+class Readers:
+    """The views that this process has of a segment."""
+
+    def __init__(self, descriptor: int, capacity_bytes: int, disk: DiskExtents) -> None:
+        """Map nothing yet.
+
+        Args:
+            descriptor: of the segment; it stays its owner's.
+            capacity_bytes: size of the segment.
+            disk: extents that have no room there.
+        """
+        self._disk = disk
+        self._descriptor = descriptor
+        self._capacity_bytes = capacity_bytes
+        self._lock = threading.Lock()
+        self._overlays: list[Overlay] = []
+        self._pages: PageWatch
+        self._frombuffer: Callable[..., Any]
+        # Keyed by a number: weak references to arrays cannot be hashed.
+        self._watches: dict[int, _Watch] = {}
+        self._keys = itertools.count()  # next() is one step under the GIL; += 1 is not.
+        self._is_ready = False
+        self._forked = False
+        self._closed = False
+        self._client_locks: object = None
+        """Keeps the locks of the segment's descriptor alive, for views of extents on disk."""
+        self._forks: list[ForkedViews] = []
+        """Between the two sides of a fork."""
+
+    def view(
+        self, offset: int, nbytes: int, on_release: Callable[[], Any] = lambda: None
+    ) -> memoryview:
+        """Return the extent's bytes for one reader, who may write to them and is alone to see it.
+
+        Nothing is copied but the pages that are written to. Where the system can't do that, or
+        somebody keeps OVERLAYS_MAX views of one object, the result is a copy.
+
+        Args:
+            offset: where the object begins, in bytes.
+            nbytes: its length.
+            on_release: called once, when the last array or view derived from the result is gone.
+                It runs in whichever thread drops it, also in the midst of a garbage collection:
+                it may append to a deque, and must not take a lock or call zray. In a child made
+                by os.fork and at the end of the interpreter it is not called: there the end of
+                the process tells the node.
+
+        Raises:
+            OutOfMemoryError: there is no memory for a copy.
+            ForkedProcessError: this process was forked from the one that opened the segment.
+        """
+        if not nbytes:
+            raise ValueError("an extent of no bytes has no last view: it cannot be read")
+        key = next(self._keys)
+        # An extent that starts within a page would share copy-on-write pages with its neighbour.
+        overlay = None if offset % PAGE_BYTES else self._overlay_for(offset, nbytes, key)
+        if overlay is None:
+            return self._copied(offset, nbytes, on_release)
+        # No slice of an array of all: numpy would take arrays over it for arrays over that.
+        root = self._frombuffer(overlay.memory, "u1", nbytes, offset - overlay.first)
+        watch = _Watch(root, self._released)
+        watch.key = key
+        watch.place = (overlay, offset, nbytes, self._pages.faults)
+        watch.on_release = on_release
+        self._watches[key] = watch
+        # Another thread may have listed the views, to fork or to close, before this one existed.
+        if self._forks:
+            for fork in list(self._forks):
+                fork.views.append(root)
+        if self._closed:
+            raise _closed_error()
+        return memoryview(root)
+
+    def _overlay_for(self, offset: int, nbytes: int, key: int) -> Overlay | None:
+        """Reserve an extent for one reader in some overlay; returns None if there is none."""
+        for overlay in self._overlays if offset < ON_DISK else ():
+            if overlay.taken.setdefault(offset, key) == key:
+                if not overlay.is_stale():
+                    return overlay
+                self._overlays.clear()  # Existing views keep their mappings, which are correct.
+                break
+        return self._another(offset, nbytes, key)
+
+    def kept(self, view: memoryview) -> KeptView | None:
+        """Keep a whole view open until the result is dropped; None: it is a copy."""
+        root = cast(_Root, view.obj)
+        for watch in weakref.getweakrefs(root):
+            if type(watch) is _Watch:
+                return KeptView(root, watch)
+        return None
+
+    def _another(self, offset: int, nbytes: int, key: int) -> Overlay | None:
+        """Map an overlay for an extent that is being read in all there are; None where none can.
+
+        One on disk has its own each time.
+        """
+        with self._lock:
+            if self._forked:
+                raise ForkedProcessError(
+                    "the object store belongs to the process that forked this one: call zray.init"
+                    " in the child before it uses zray"
+                )
+            if self._closed:
+                raise _closed_error()
+            if len(self._overlays) >= OVERLAYS_MAX:
+                return None
+            try:
+                if not (self._is_ready or self._prepare()):
+                    return None
+                if offset >= ON_DISK:
+                    disk, at = self._disk.descriptor, offset - ON_DISK
+                    overlay = Overlay(disk, nbytes, self._pages, first=offset, at=at)
+                    overlay.memory.client_locks = self._client_locks
+                    return overlay
+                overlay = Overlay(self._descriptor, self._capacity_bytes, self._pages)
+            except OSError:
+                return None
+            overlay.taken[offset] = key
+            self._overlays.append(overlay)
+            return overlay
+
+    def _prepare(self) -> bool:
+        """Set up what overlays need; returns False if they are unsafe on this system."""
+        probe = reopen_locked(self._descriptor, 0)
+        if probe is None:
+            return False  # The node could not tell when a view outlives the connection.
+        os.close(probe)
+        # Imported with the first view: most workers never read shared memory.
+        import numpy as np
+
+        self._frombuffer = np.frombuffer
+        self._client_locks = keep_open(self._descriptor)
+        self._pages = PageWatch()
+        self._is_ready = True
+        return True
+
+    def _copied(self, offset: int, nbytes: int, on_release: Callable[[], Any]) -> memoryview:
+        """Read an extent into memory of this process's own: nobody needs it for longer."""
+        import numpy as np
+
+        try:
+            memory: Any = np.empty(nbytes, "u1")
+        except MemoryError as error:
+            raise OutOfMemoryError(
+                f"this process has no memory for a copy of {nbytes} bytes: drop values that it does"
+                " not need, or give it more memory"
+            ) from error
+        copy, done = memoryview(memory), 0
+        descriptor, at = self._descriptor, offset
+        if offset >= ON_DISK:
+            descriptor, at = self._disk.descriptor, offset - ON_DISK
+        while done < nbytes and not self._closed:
+            done += os.preadv(descriptor, [copy[done:]], at + done)
+        if self._closed:
+            raise _closed_error()  # The node may have reused the extent during the copy.
+        on_release()
+        return copy
+
+    def _released(self, dead: weakref.ref[_Root]) -> None:
+        watch = cast(_Watch, dead)
+        if self._watches.pop(watch.key, None) is None:
+            return
+        overlay, offset, nbytes, faults = watch.place
+        if offset < ON_DISK and not overlay.give_back(offset, nbytes, faults):
+            with contextlib.suppress(ValueError):  # Another view in it was here first.
+                self._overlays.remove(overlay)
+        watch.on_release()
+
+    @property
+    def count(self) -> int:
+        """Views handed out that are still alive."""
+        return len(self._watches)
+
+    def close(self) -> None:
+        """Hand out no more views. Existing views stay valid, and on_release is not called."""
+        self._closed = True  # Without the lock: a signal handler may call this during view().
+        if not self._forked:
+            narrow_to(self._descriptor, {watch.place[1] for watch in list(self._watches.values())})
+        self._forget()
+
+    def _forget(self) -> None:
+        """Drop all references to the store, so that only live arrays keep it mapped."""
+        self._watches.clear()
+        self._overlays.clear()
+        self._client_locks = None
+        if self._is_ready:
+            self._pages.close()
+
+    # -- forks -------------------------------------------------------------------------------
+
+    def before_fork(self) -> None:
+        """This process is about to fork: the child will read what is being read here."""
+        if not (self._closed or self._forked):
+            fork = ForkedViews()
+            self._forks.append(fork)
+            roots = [watch() for watch in list(self._watches.values())]
+            fork.views.extend(root for root in roots if root is not None)
+
+    def after_fork(self) -> None:
+        """This process has forked, or tried to."""
+        if self._forks:  # Of two threads that fork at once, one may take the other's: no harm.
+            self._forks.pop().in_parent()
+
+    def after_fork_in_child(self) -> None:
+        """In a forked child: arrays stay as they are, and nothing is reported for the parent."""
+        self._forked = True
+        self._forget()
+        while self._forks:
+            self._forks.pop().in_child()
+        self._lock = threading.Lock()
+
+
+def _closed_error() -> NotInitializedError:
+    return NotInitializedError("zray.shutdown() was called while this thread was reading an object")
