@@ -26,7 +26,7 @@ from zray.client.runtime_env import for_everywhere, variables_of
 from zray.options.table import TaskOptions
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
-from zray.serialization import constants
+from zray.serialization import snapshots
 from zray.serialization.annotations import signature_of
 from zray.serialization.reducers import dump_by_value
 from zray.session.batches import TaskClass
@@ -459,7 +459,7 @@ def _function_of(remote: RemoteFunction) -> Any:
     return None if remote._options.runtime_env else remote._function
 
 
-constants.wrappers[RemoteFunction] = _function_of
+snapshots.wrappers[RemoteFunction] = _function_of
 
 
 def with_dynamic_returns(

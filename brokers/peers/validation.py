@@ -16,10 +16,10 @@ from zray.errors import RemoteProtocolError
 from zray.protocol import frames
 from zray.protocol.authorization import Homes
 from zray.protocol.ids import NodeId
-from zray.protocol.link_rows import LinkMessage
 from zray.protocol.messages import NAMES
 from zray.protocol.peer_messages import LINK_ROWS
 from zray.protocol.roles import Role
+from zray.protocol.schema import LinkMessage
 
 
 class BreachError(RemoteProtocolError):

@@ -14,7 +14,7 @@ Files (P = pure state machine, S = does I/O):
     process_queries.py  S  what the processes of this node run and have run, and wait for
     filters.py          P  which rows a question asks for
     state_rows.py       S  rows of the state API; task_rows.py those of tasks and events, gcs_rows.
-    merging.py          P  rows of several nodes that tell of the same thing
+    scatter_gather.py          P  rows of several nodes that tell of the same thing
     usage.py            S  CPU time and memory of processes and the machine
     lineage_rows.py     S  ledgers without the arguments of tasks, and where tasks have run
     node_status.py      S  what a node tells people of itself

@@ -30,8 +30,7 @@ from .filters import Wanted, read_wanted
 from .incremental import Steps, in_steps
 from .interfaces import Parts
 from .local_handlers import FOUND_MAX
-from .merging import added_up
-from .scatter_gather import Gathered
+from .scatter_gather import Gathered, added_up
 from .wait_graph import Place, WhyWalk
 
 Done = Callable[[Any, Exception | None], None]

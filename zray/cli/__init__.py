@@ -11,10 +11,10 @@ Never   is imported by what runs tasks: typer and its colours are for people at 
     join.py           what a node among others needs: keys, an address, how the next one joins
     listing.py           rows of the state API as a table
     dashboard.py              the page in a browser (zray/dashboard)
-    status.py  why.py  logs.py  bench.py  drain.py  keys.py  gateway.py  replay.py  debug.py
+    status.py  status.py  logs.py  bench.py  drain.py  keys.py  gateway.py  replay.py  debug.py
     gcs.py               which nodes share the cluster's tables
     backup.py        these tables as a file, and a new cluster of what is left of an old one
-    new_cluster.py       what a cluster begins with that has the tables of another one
+    backup.py       what a cluster begins with that has the tables of another one
     launch.py            the commands of these names
     lineage.py           asks how an object came to be
     lineage_graph.py     puts the answers together; lineage_text.py and lineage_svg.py show it

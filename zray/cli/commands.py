@@ -312,9 +312,9 @@ def why(
     as_json: Json = False,
 ) -> None:
     """Say what a ref, task or actor waits for: dependency, queue, worker, since when, stack."""
-    from zray.cli import why
+    from zray.cli import status
 
-    raise typer.Exit(why.why(nodes.running(directory), identity, as_json=as_json))
+    raise typer.Exit(status.why(nodes.running(directory), identity, as_json=as_json))
 
 
 @app.command(

@@ -14,6 +14,21 @@ from typing import TYPE_CHECKING, Any
 from zray.launch.admin_client import Observer
 from zray.protocol.labels import NODE_ID_LABEL
 from zray.protocol.units import MEMORY, STORE
+from zray.util.explanations import Why
+
+# What `zray-node why` does.
+#
+# What    Asks a node what something waits for, and prints the way to it.
+# Never   knows more than the nodes have said.
+
+
+def why(directory: str, identity: str, *, as_json: bool) -> int:
+    """Print what ``identity`` waits for; returns the exit code."""
+    with Observer(directory) as observer:
+        found = Why(observer.ask("why", id=identity)["steps"])
+    print(json.dumps({"steps": found.steps, "deadlock": found.is_deadlock}) if as_json else found)
+    return 0
+
 
 if TYPE_CHECKING:
     from rich.console import Console

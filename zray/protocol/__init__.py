@@ -1,8 +1,8 @@
 """The floor of zray: names, numbers and messages that every process shares.
 
 What    ids.py (who and which), messages.py (the table of messages on one node),
-        observer_messages.py (its part for who looks at a node), schema.py (what a row has),
-        peer_messages.py (between nodes), link_gcs.py (its part for the GCS), link_rows.py (what a
+        messages.py (its part for who looks at a node), schema.py (what a row has),
+        peer_messages.py (between nodes), peer_messages.py (its part for the GCS), schema.py (what a
         row has),
         authorization.py (of whom these may speak), relay.py (between processes of two nodes),
         transfer_messages.py (between bulk ports), roles.py (of keys),

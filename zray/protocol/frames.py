@@ -13,11 +13,10 @@ from zray.errors import LocalProtocolError, RemoteProtocolError
 from zray.interrupts.atomic import succeeds
 
 from .limits import CHANNEL_MESSAGE_BYTES_MAX, PROTOCOL_VERSION
-from .link_rows import LinkMessage
 from .messages import MESSAGES
 from .packing import packb, unpackb
 from .peer_messages import LINK_MESSAGES
-from .schema import Message
+from .schema import LinkMessage, Message
 from .sizes import check_size
 
 KIND, PAYLOAD_COUNT, FIELDS = 1, 2, slice(3, None)

@@ -15,11 +15,6 @@ Never   holds behaviour.
 """
 
 from .metrics import is_metrics
-from .observer_messages import BACKUP as BACKUP
-from .observer_messages import DRAIN_NODE as DRAIN_NODE
-from .observer_messages import INSPECT as INSPECT
-from .observer_messages import STOP as STOP
-from .observer_messages import VOTERS as VOTERS
 from .purposes import is_purpose
 from .schema import call as _call
 from .schema import mail as _mail
@@ -48,6 +43,7 @@ from .validators import (
     is_flag,
     is_object,
     is_process,
+    is_seconds,
     is_text,
     list_of,
     or_none,
@@ -573,6 +569,42 @@ ANSWER = _row(
     "process",
     _unseen("error", "value"),
     "The answer to the request on this connection.",
+)
+
+# -- administration ----------------------------------------------------------------------
+
+INSPECT = _call(
+    57,
+    "INSPECT",
+    "process",
+    {"what": is_text, "arguments": dict_of(is_text, anything)},
+    "Request: nodes, resources, actors, tasks, objects, workers, events, status.",
+    is_request=True,
+)
+STOP = _call(59, "STOP", "process", {"reason": is_text}, "End the node.")
+DRAIN_NODE = _call(
+    70,
+    "DRAIN_NODE",
+    "process",
+    {"node": is_process, "timeout_s": is_seconds, "force": is_flag},
+    "Have a node, this one or another, leave its cluster.",
+)
+VOTERS = _call(
+    72,
+    "VOTERS",
+    "process",
+    {"op": is_text, "node": or_none(is_process)},
+    "Request: list the GCS processes that share the cluster's tables; or add one beside a node, or"
+    " remove it, or have it lead.",
+    is_request=True,
+)
+BACKUP = _call(
+    73,
+    "BACKUP",
+    "process",
+    {"place": is_bytes},
+    "Request: a part of the cluster's tables, and where the next one begins; b'' for the first.",
+    is_request=True,
 )
 
 # -- lifeline --------------------------------------------------------------------------------------

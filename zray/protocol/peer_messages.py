@@ -12,6 +12,8 @@ Never   obeys a message, or opens a payload.
 Spec    docs/explanation/threat-model.md, "What members say" and "Roles".
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from typing import Any
 
@@ -32,13 +34,6 @@ from .authorization import (
     rows_of_sender,
 )
 from .ids import node_of
-from .link_gcs import GCS_ANSWER as GCS_ANSWER
-from .link_gcs import GCS_AT as GCS_AT
-from .link_gcs import GCS_CALL as GCS_CALL
-from .link_gcs import GCS_KEEP as GCS_KEEP
-from .link_gcs import GCS_ROWS
-from .link_gcs import GCS_VOTER as GCS_VOTER
-from .link_rows import LinkMessage
 from .peer_validators import (
     is_begun,
     is_foreign_outcome,
@@ -55,6 +50,7 @@ from .peer_validators import (
 )
 from .purposes import is_purpose
 from .roles import Role
+from .schema import LinkMessage
 from .task_validators import is_actor_details, is_integer
 from .units import is_amounts
 from .validators import (
@@ -640,7 +636,58 @@ QUERY_NEXT = _row(
     "The next page; none is sent unasked.",
     fenced=False,
 )
-_rows.extend(GCS_ROWS)
+GCS_CALL = _row(
+    170,
+    "GCS_CALL",
+    _ALL,  # brokers/gcs/permissions.py says what of it is done.
+    {"offset": is_count, "nbytes": is_count},
+    "To the node beside which the GCS leads: what our session says to it; a frame of so many"
+    " bytes, from here on.",
+    payload="a piece of the frame (brokers/gcs/wire.py)",
+    payloads=(1, 1),
+    fenced=False,
+)
+GCS_ANSWER = _row(
+    171,
+    "GCS_ANSWER",
+    _NODES,
+    {"offset": is_count, "nbytes": is_count},
+    "From there: what the GCS says to your session; a frame of so many bytes, from here on.",
+    payload="a piece of the frame (brokers/gcs/wire.py)",
+    payloads=(1, 1),
+    fenced=False,
+)
+GCS_AT = _row(
+    172,
+    "GCS_AT",
+    _NODES,
+    {"term": is_count, "leader": is_leader, "voters": list_of(is_address)},
+    "Where the GCS is, as we know it: to all when it has changed, and to who asks it here in"
+    " vain. leader: address of the node beside which it leads, or empty; voters: of all that"
+    " have a vote. Of two that differ the one with the higher term counts.",
+    fenced=False,
+)
+GCS_VOTER = _row(
+    173,
+    "GCS_VOTER",
+    _NODES,
+    {"address": is_address, "offset": is_count, "nbytes": is_count},
+    "What our GCS process says to yours; a frame of so many bytes, from here on. address: where"
+    " we are reached. Of no bytes: our process has ended, and begins anew.",
+    payload="a piece of the frame",
+    payloads=(1, 1),
+    fenced=False,
+)
+GCS_KEEP = _row(
+    174,
+    "GCS_KEEP",
+    _NODES,
+    {"is_wanted": is_flag},
+    "Have the cluster's tables, with a GCS process beside you; or have them no more. You are to"
+    " remember it for your next start.",
+    fenced=False,
+)
+
 
 LINK_MESSAGES = tuple(_rows)
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 import ctypes
 import dis
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from enum import Enum
 from functools import cached_property, lru_cache
 from gc import get_referents
@@ -34,8 +34,41 @@ from types import (
 )
 from typing import Any
 
-from . import constants
+from . import snapshots
 from .annotations import annotations_of
+
+# The allow-list of immutable values that a cached class may refer to.
+#
+# This module imports no library: a program that has not imported one has none of its values.
+
+_IMMUTABLE_TYPES = {
+    "builtins": ("str", "bytes", "complex", "range"),
+    "datetime": ("date", "timedelta"),
+    "decimal": ("Decimal",),
+    "fractions": ("Fraction",),
+    "logging": ("Logger",),  # A logger is pickled by its name.
+    "numpy": ("number", "bool_", "dtype", "ufunc"),
+    "pathlib": ("PurePath",),
+    "re": ("Pattern",),
+    "uuid": ("UUID",),
+}
+
+wrappers: dict[type[Any], Callable[[Any], Any]] = {}
+"""Exact type -> callable that returns the wrapped function, or None if more than it may change."""
+
+
+def is_immutable(value: Any) -> bool:
+    """Return whether the pickle of a value can never change."""
+    kind = type(value)
+    # The type's own module selects the entry, so that a user's subclass never matches.
+    package = str(kind.__module__).partition(".")[0]
+    for name in _IMMUTABLE_TYPES.get(package, ()):
+        if issubclass(kind, getattr(sys.modules.get(package), name, ())):
+            if name == "dtype":  # The fields of a structured dtype can be renamed.
+                return value.base.names is None and not value.metadata
+            return name != "date" or getattr(value, "tzinfo", None) is None
+    return False
+
 
 _ATOMS = frozenset((int, float, bool, type(None), type(Ellipsis), type(NotImplemented)))
 """pickle does not preserve the identity of these, or they are singletons."""
@@ -196,7 +229,7 @@ class Snapshot:
         kind = type(value)
         if kind in _ATOMS:
             return
-        if kind in (tuple, frozenset) or constants.is_immutable(value):
+        if kind in (tuple, frozenset) or snapshots.is_immutable(value):
             is_singleton = (kind is str and len(value) <= 1) or (kind is tuple and not value)
             if named and not is_singleton:
                 self.data_ids.add(id(value))
@@ -300,6 +333,6 @@ class Snapshot:
             if metadata := parts.pop("metadata", None):
                 self._add_contents(get_referents(metadata)[0])  # The dict behind the proxy.
             return parts.values()
-        if kind in constants.wrappers and (wrapped := constants.wrappers[kind](value)) is not None:
+        if kind in snapshots.wrappers and (wrapped := snapshots.wrappers[kind](value)) is not None:
             return (wrapped,)
         raise NotCacheableError

@@ -2,7 +2,7 @@
 
 What    segment.py: one sealed memory file, mapped writable for producers. views.py: a view for
         each reader, who may write to it and is alone to see that; cow_mapping.py: how;
-        forked_views.py: what a forked child reads stays; client_locks.py: what a disconnected
+        views.py: what a forked child reads stays; client_locks.py: what a disconnected
         client reads stays. Which bytes belong to whom is decided elsewhere
         (brokers/objects/allocator.py). fallback_allocation.py: extents that have no room in it.
         memfd.py: the files; available_memory.py: how much memory the machine and its control

@@ -4,7 +4,7 @@ view() finds an overlay (a copy-on-write mapping) in which no other reader uses 
 a new one. When the last array over the view is gone, its writes are discarded and on_release is
 called. That path takes no lock, because the garbage collector may run it at any point. Where a
 mapping is impossible or unsafe, view() returns a copy. Views stay valid after close() and in forked
-children: see client_locks.py and forked_views.py.
+children: see client_locks.py and views.py.
 """
 
 from __future__ import annotations
@@ -21,11 +21,69 @@ from typing import Any, Protocol, cast
 from zray.errors import ForkedProcessError, NotInitializedError, OutOfMemoryError
 from zray.protocol.outcome import ON_DISK
 
-from .client_locks import narrow_to, reopen_locked
+from .client_locks import narrow_to, reopen_locked, wait_unlocked
 from .cow_mapping import Overlay, PageWatch, keep_open
 from .fallback_allocation import DiskExtents
-from .forked_views import ForkedViews
-from .memfd import PAGE_BYTES
+from .memfd import PAGE_BYTES, memory_file
+
+# Keeps the views that a forked child inherits alive in the parent until the child has exited.
+#
+# The parent may drop its own arrays right after the fork, which would free their extents while the
+# child still reads them. The child and its descendants therefore inherit a file lock, and a thread
+# of the parent waits for that lock. A mapping holds the lock, so it survives a child that closes
+# all of its descriptors. If the parent exits first, the node retains the extents (see
+# client_locks.py).
+
+_kept: list[object] = []
+"""Kept until this process exits: inherited locks, and views whose child cannot be waited for."""
+
+
+class ForkedViews:
+    """The views that are alive at one fork. The forking thread creates this just before it."""
+
+    def __init__(self) -> None:
+        self.views: list[object] = []
+        self._file = -1
+        self._lock: object = None
+        try:
+            self._file = memory_file()
+            locked = reopen_locked(self._file, 0)
+            if locked is not None:
+                try:
+                    self._lock = keep_open(locked)
+                finally:
+                    os.close(locked)
+        except OSError:
+            self._close()  # The fork must not fail: in_parent() keeps the views for good.
+
+    def in_parent(self) -> None:
+        """Release the views when the child has exited, or at once if the fork failed."""
+        can_wait, self._lock = self._lock is not None, None
+        if can_wait and self.views:
+            try:
+                threading.Thread(target=self._wait, name="zray-forked", daemon=True).start()
+                return
+            except RuntimeError:
+                pass  # No thread can be started, so the views are kept for good.
+        _kept.extend(self.views)
+        self._close()
+
+    def in_child(self) -> None:
+        """Hold the lock until this process exits or calls exec."""
+        _kept.append(self._lock)
+        self.views.clear()
+        self._close()
+
+    def _wait(self) -> None:
+        wait_unlocked(self._file, 0)
+        self._close()
+        self.views.clear()
+
+    def _close(self) -> None:
+        if self._file >= 0:
+            os.close(self._file)
+            self._file = -1
+
 
 OVERLAYS_MAX = 1000
 """Views of one object at a time that cost no copy. Each overlay is one mapping of the 65530 that a

@@ -9,8 +9,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
-from zray.brokers.processes.log_forwarding import PrintedLines
-from zray.brokers.processes.repeated_lines import RepeatedLines
+from zray.brokers.processes.log_forwarding import PrintedLines, RepeatedLines
 from zray.brokers.processes.sender import Post
 from zray.protocol import messages
 from zray.protocol.ids import guest_id, node_id

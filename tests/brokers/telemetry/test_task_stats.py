@@ -7,7 +7,7 @@ Never   starts a process.
 
 import pytest
 
-from zray.brokers.state_api.merging import added_up
+from zray.brokers.state_api.scatter_gather import added_up
 from zray.brokers.telemetry.task_stats import ACTOR_DIED, Failures, Functions
 from zray.protocol.events import OTHER
 from zray.protocol.limits import ERRORS_KEPT_MAX, FUNCTIONS_COUNTED_MAX

@@ -26,7 +26,7 @@ from tests.waiting import wait_until
 from zray._syscalls import libc
 from zray.errors import ForkedProcessError, NotInitializedError, OutOfMemoryError
 from zray.serialization import blob
-from zray.store import cow_mapping, forked_views, views
+from zray.store import cow_mapping, views
 from zray.store.memfd import PAGE_BYTES
 from zray.store.segment import Segment
 
@@ -356,7 +356,7 @@ def test_what_a_forked_child_reads_stays_until_it_has_ended(
     released: list[int] = []
     ours, childs = os.pipe()
     if not can_wait:
-        monkeypatch.setattr(forked_views, "memory_file", refuse)
+        monkeypatch.setattr(views, "memory_file", refuse)
     array = np.frombuffer(segment.readers.view(0, 5, lambda: released.append(1)), "u1")
     child = os.fork()
     if not child:
@@ -380,7 +380,7 @@ def test_what_a_forked_child_reads_stays_until_it_has_ended(
         wait_until(lambda: released == [1], what="the view to go with the child")
     else:
         assert released == []
-        forked_views._kept.clear()
+        views._kept.clear()
 
 
 def test_arrays_alive_at_the_end_of_the_interpreter_make_no_noise() -> None:
