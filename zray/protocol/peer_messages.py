@@ -35,6 +35,7 @@ from .authorization import (
 )
 from .ids import node_of
 from .peer_validators import (
+    is_address,
     is_begun,
     is_foreign_outcome,
     is_function,
@@ -42,6 +43,7 @@ from .peer_validators import (
     is_group,
     is_job,
     is_job_details,
+    is_leader,
     is_length,
     is_load,
     is_node,
