@@ -9,7 +9,7 @@ Files (P = pure state machine, S = does I/O):
 
     commands.py          P  the table of commands, with the checks of their fields
     apply.py             P  what each command does: (state, fields, now) -> (result, writes)
-    apply.py      P  those for the ends of nodes, jobs and actors
+    apply_deaths.py      P  those for the ends of nodes, jobs and actors
     gc.py                P  which of them are forgotten
     code_gc.py           P  deletes stored code when no job or detached actor can use it
     state_machine.py     P  sessions: batches of commands, each exactly once, one commit a batch

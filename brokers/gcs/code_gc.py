@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Any
 
 from ..storage.store import Delete, State, Write
-from .apply import SLICE_BYTES, SLICE_ROWS, job_place
+from .apply_deaths import SLICE_BYTES, SLICE_ROWS, job_place
 
 COLLECT_AFTER = 500
 """A collection is due when the table has gained this many rows."""

@@ -26,7 +26,8 @@ from zray.protocol.validators import is_count, is_flag
 
 from ..raft.log import VOTER_ID_BYTES
 from ..storage.store import CHANGES_MAX, Entry, State
-from .apply import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, NODE_PREFIX_BYTES, RULES, Applied, Rule
+from .apply import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, RULES, Rule
+from .apply_deaths import NODE_PREFIX_BYTES, Applied
 from .load_reports import ROW_BYTES_MAX
 from .records import ActorRecord, JobRecord
 from .wire import SESSION_BYTES, Check

@@ -13,7 +13,7 @@ from typing import Any
 from zray.protocol.roles import Role
 
 from ..storage.store import State
-from .apply import SLICE_ROWS
+from .apply_deaths import SLICE_ROWS
 from .commands import Command
 from .records import ActorRecord, JobRecord, NodeRecord, Record
 

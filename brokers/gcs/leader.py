@@ -22,7 +22,7 @@ from zray.protocol.packing import unpack_plain
 
 from ..storage.store import Change, Store
 from . import code_gc
-from .apply import NODE_PREFIX_BYTES, RESTS, homes_of, record_of
+from .apply_deaths import NODE_PREFIX_BYTES, RESTS, homes_of, record_of
 from .commands import Command, check_command
 from .gc import KEPT, Pruning
 from .load_reports import Loads

@@ -17,7 +17,7 @@ from zray.errors import RemoteProtocolError
 from zray.protocol.packing import packb, unpack_plain
 from zray.protocol.roles import Role, may_claim
 
-from .apply import NODE_PREFIX_BYTES, job_place
+from .apply_deaths import NODE_PREFIX_BYTES, job_place
 from .code_gc import detached_key
 from .commands import COMMANDS, KEYS_TABLE
 from .wire import COMMANDS as NUMBERED

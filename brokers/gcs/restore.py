@@ -29,7 +29,8 @@ from ..raft.log import Vote
 from ..storage.store import Entry, Row
 from ..storage.voter_id import forget_voter
 from ..storage.wal_store import LoggedStore, open_logged
-from .apply import RESTS, VOTERS_KEY, VOTERS_TABLE, group_of, job_place
+from .apply import VOTERS_KEY, VOTERS_TABLE, group_of
+from .apply_deaths import RESTS, job_place
 from .backup import rows_in
 from .code_gc import detached_key
 from .records import ActorRecord, JobRecord, NodeRecord

@@ -23,7 +23,8 @@ from zray.protocol.packing import packb, unpack_plain, unpackb
 
 from ..storage.store import Change, DamagedError, Delete, Entry, Put, Store, Write
 from ..storage.write_batch import Overlay
-from .apply import IN_SLICES, OF_GROUP
+from .apply import OF_GROUP
+from .apply_deaths import IN_SLICES
 from .commands import Command, Row, apply, check_command
 from .records import NodeRecord
 from .wire import ANSWERS, EXPECTED, REFUSED, SESSION_BYTES

@@ -19,7 +19,7 @@ from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
 from zray.protocol.specs import ActorSpec
 
-from ..gcs.apply import NODE_PREFIX_BYTES, job_place
+from ..gcs.apply_deaths import NODE_PREFIX_BYTES, job_place
 from ..gcs.code_gc import detached_key
 from ..gcs.commands import PAGE_LEN_MAX, Command
 from ..gcs.permissions import may_ask

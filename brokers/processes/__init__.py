@@ -17,7 +17,6 @@ Files (P = pure state machine, S = does I/O):
     handshake.py       S  new connections: HELLO, who may stay
     validation.py      P  a message of a process is held against its row
     outcomes.py        S  outcomes that the node itself reports
-    log_forwarding.py  P  equal ones that follow each other are counted
     log_forwarding.py  S  what workers print, on its way to drivers
     log_rotation.py    S  log files of a node that stays, bounded
 """

@@ -147,14 +147,14 @@ VOTERS = (
     ),
     Fault(
         "the late end of a node takes from its successor what that one has taken on",
-        "brokers/gcs/apply.py",
+        "brokers/gcs/apply_deaths.py",
         "        if actor.node_id in self._heirs:",
         "        if False:",
         _ENDS + "test_what_a_successor_has_taken_on_meanwhile_stays_as_it_is",
     ),
     Fault(
         "a home that is back ends what lives on under its successor",
-        "brokers/gcs/apply.py",
+        "brokers/gcs/apply_deaths.py",
         "            return actor.keeper == self._node",
         "            return True",
         _ENDS + "test_a_home_that_is_back_and_its_successor_end_each_with_its_own_actors",

@@ -161,7 +161,7 @@ SUBMISSION = (
     ),
     Fault(
         "resolver: an interrupted batch leaves its tail ready",
-        "zray/session/dependency_resolver.py",
+        "zray/session/ready_tasks.py",
         "run_all(map(self.pop, range(first, first + count), repeat(None)))",
         "[self.pop(each, None) for each in range(first, first + count)]",
         _RESOLVER,

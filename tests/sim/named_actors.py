@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Any
 
-from zray.brokers.gcs.apply import RESTS
+from zray.brokers.gcs.apply_deaths import RESTS
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs.records import ActorRecord, NodeRecord
 from zray.brokers.gcs_client.session import GcsSession

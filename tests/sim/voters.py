@@ -25,7 +25,7 @@ from unittest import mock
 from tests.sim.disk import Fuse, PowerCut, SimFolder, SimTables
 from tests.sim.named_actors import SLICE_ROWS, look_at_ended_lives, register_some
 from tests.sim.registers import Registers
-from zray.brokers.gcs import apply
+from zray.brokers.gcs import apply_deaths
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs.raft_node import Voter
 from zray.brokers.gcs.records import NodeRecord
@@ -602,7 +602,7 @@ def run_world(world: VotersWorld, seed: int) -> VotersWorld:
     """Run a world with the limits of the simulation; a failure gets its story as a note."""
     try:
         with (
-            mock.patch.object(apply, "SLICE_ROWS", SLICE_ROWS),
+            mock.patch.object(apply_deaths, "SLICE_ROWS", SLICE_ROWS),
             mock.patch.object(wal_store, "RECALLED", _RECALLED),
             mock.patch("zray.brokers.gcs.raft_node.GONE_S", _GONE_S),
             mock.patch("zray.brokers.gcs_client.session.BEAT_S", _BEAT_S),

@@ -4,7 +4,7 @@ What    Pure machines that share one Outbox and one table of outcomes:
         outbox.py (what is to be sent), reference_counter.py (who in this process refers to what),
         task_submitter.py (submitted, sent again), dependency_resolver.py (what waits for its
         arguments), batches.py (in which tasks travel), worker_leases.py (workers that are called
-        directly), dependency_resolver.py (those whose arguments have come),
+        directly), ready_tasks.py (those whose arguments have come),
         actor_submitter.py (calls in order, incarnations), routes.py (what is known of one actor),
         wait_set.py (what somebody waits for of many),
         generators.py (generators), session.py (the door: one rule per message),

@@ -22,8 +22,8 @@ from zray.protocol.packing import pack_bytes, packb
 from zray.protocol.specs import TaskSpec
 
 from .batches import MODE_CALLS, TaskBatch, TaskClass
-from .dependency_resolver import HeldNumbers, ReadyTasks
 from .outbox import Outbox
+from .ready_tasks import HeldNumbers, ReadyTasks
 from .reference_counter import Key, References
 from .worker_leases import WorkerLeases
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zray.brokers.gcs import apply
+from zray.brokers.gcs import apply_deaths
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
 from zray.protocol.limits import NODE_LEASE_S
 
@@ -17,7 +17,7 @@ ROWS = 5
 @pytest.fixture
 def commits(world, monkeypatch):
     """The changes of each commit of the first life, with parts of a few rows."""
-    monkeypatch.setattr(apply, "SLICE_ROWS", ROWS)
+    monkeypatch.setattr(apply_deaths, "SLICE_ROWS", ROWS)
     made = []
     commit = world.store.commit
     monkeypatch.setattr(
@@ -66,7 +66,7 @@ def test_the_death_comes_first_and_its_actors_in_parts(world, commits):
     assert max(map(len, commits)) <= ROWS + 2
     died = [change.key for each in commits for change in each if change.table == "actors"]
     assert sorted(died) == [actor(number) for number in range(MANY)], "each once"
-    assert not world.store.scan(apply.RESTS).entries
+    assert not world.store.scan(apply_deaths.RESTS).entries
     job = JobRecord.unpack(world.store.get("jobs", NODE[:4] + b"driv").value)
     assert job.state == "failed"
 
@@ -93,7 +93,7 @@ def test_what_a_successor_has_taken_on_meanwhile_stays_as_it_is(world, commits):
     heir.join(HEIR)
     node = populated(world, NODE, outlives_home=True, restarts_left=1)
     assert node.ask("SUCCESSOR", NODE, 1, HEIR)
-    place = apply.job_place(NODE[:4] + b"driv")
+    place = apply_deaths.job_place(NODE[:4] + b"driv")
     node.ask("TRANSACT", [], [["put", "cluster", place, b"old"]], [])
     dies(world, node)
     world.run()
@@ -187,7 +187,7 @@ def records(world) -> dict[bytes, tuple[str, bytes]]:
 def test_a_home_that_is_back_and_its_successor_end_each_with_its_own_actors(
     world, monkeypatch, rows
 ):
-    monkeypatch.setattr(apply, "SLICE_ROWS", rows)
+    monkeypatch.setattr(apply_deaths, "SLICE_ROWS", rows)
     heir = world.client(b"heir")
     heir.join(HEIR)
     lives = {"outlives_home": True, "restarts_left": 5}

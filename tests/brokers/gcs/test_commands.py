@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from zray.brokers.gcs import apply as rules
-from zray.brokers.gcs import gc
+from zray.brokers.gcs import apply_deaths, gc
 from zray.brokers.gcs.commands import COMMANDS, Command, apply, check_command
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord, code_hash
 from zray.brokers.gcs.standalone import function_of
@@ -262,7 +262,7 @@ def test_actors_that_outlive_their_home_are_left_to_its_successor_and_to_that_on
     run("LEAVE", third, 1)
     assert state_of(store, ACTOR) == "dead", "nobody is left that knows of it"
     assert run("NAME_CLAIM", "", "a", FOREIGN) == ACTOR
-    run("NAMES_FREE", rules.homes_of(store, third), b"")
+    run("NAMES_FREE", apply_deaths.homes_of(store, third), b"")
     assert run("NAME_CLAIM", "", "a", FOREIGN) is None
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.brokers.gcs import voters_world
 from zray.brokers.gcs import code_gc, gc, leader, raft_node
-from zray.brokers.gcs.apply import job_place
+from zray.brokers.gcs.apply_deaths import job_place
 from zray.brokers.gcs.records import code_hash
 from zray.brokers.lineage import local_tables as catalog_module
 from zray.brokers.lineage.local_tables import Catalog

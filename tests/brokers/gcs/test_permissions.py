@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.gcs.apply import job_place
+from zray.brokers.gcs.apply_deaths import job_place
 from zray.brokers.gcs.permissions import Permissions
 from zray.brokers.gcs.wire import COMMANDS, SOFT, pack, unpack
 from zray.errors import RemoteProtocolError
