@@ -152,20 +152,23 @@ class Outbound:
 
     def _messages(self, gathered: list[_Reply | _Results | _Started]) -> Iterator[MailboxMessage]:
         """Yield one for each range and each caller, and one that tells the node."""
-        replies: dict[bytes, list[Any]] = {}
+        replies: dict[bytes, tuple[Any, Any]] = {}
+        special_clients: set[bytes] = set()
         reports: list[list[Any]] = []
         node, near, far = self.runtime.node, 0, 0
         if _are_replies_to_one(gathered):
             (client, *_), numbers, outcomes, specials = zip(*gathered, strict=True)
-            replies[client], gathered = [numbers, outcomes, any(specials)], []
+            replies[client], gathered = (numbers, outcomes), []
+            if any(specials):
+                special_clients.add(client)
         for row in _joined(gathered):
             if len(row) == 4:
                 client, number, found, special = row
-                numbers, outcomes, _any = replies.setdefault(client, [[], [], False])
+                numbers, outcomes = replies.setdefault(client, ([], []))
                 numbers.append(number)
                 outcomes.append(found)
                 if special:
-                    replies[client][2] = True
+                    special_clients.add(client)
             elif len(row) == 6:
                 work, low, count, values, special, busy_us = row
                 fields = (work.first, low, count)
@@ -192,7 +195,8 @@ class Outbound:
                         report.append(work.used)
                         work.used = None
                     reports.append(report)
-        for client, (numbers, outcomes, is_special) in replies.items():
+        for client, (numbers, outcomes) in replies.items():
+            is_special = client in special_clients
             if self._far:
                 self.answers.left(client, numbers, outcomes)
             if client in self._far:
@@ -295,21 +299,22 @@ def _joined(
     """
     last: _Results | None = None
     for row in gathered:
-        if len(row) != 6 or isinstance(row[3], bytes):
-            if last is not None:
-                yield last
-                last = None
-            yield row
-            continue
-        if last is not None:
-            work, low, count, values, special, busy_us = last
+        if len(row) == 6:
             next_work, next_low, more, more_values, more_special, more_us = row
-            if next_work is work and next_low == low + count:
-                values, special = [*values, *more_values], special or more_special
-                last = (work, low, count + more, values, special, busy_us + more_us)
+            if not isinstance(more_values, bytes):
+                if last is not None:
+                    work, low, count, values, special, busy_us = last
+                    if next_work is work and next_low == low + count:
+                        values, special = [*values, *more_values], special or more_special
+                        last = (work, low, count + more, values, special, busy_us + more_us)
+                        continue
+                    yield last
+                last = row
                 continue
+        if last is not None:
             yield last
-        last = row
+            last = None
+        yield row
     if last is not None:
         yield last
 

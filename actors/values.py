@@ -300,7 +300,8 @@ class Values:
             for other, place in stored_inputs(data).items():
                 if place[0] != outcome.STORED or other == identity or other in found:
                     continue
-                nbytes += outcome.stored_location(place)[1]
+                _offset, size = outcome.stored_location(place)
+                nbytes += size
                 if nbytes > _AHEAD_BYTES_MAX:  # What is held can't leave memory.
                     return list(found)
                 if not references.is_shared(references.key_of(other)):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 from zray.client.task_context import Place
 from zray.protocol.arguments import calls_in, task_name
@@ -21,12 +21,18 @@ _LOOKS = 8
 
 def group_of(where: Any) -> list[Any] | None:
     """Return [group, bundle, whether children run there] of an option's fields, or None."""
-    return where[4] if type(where) is list and len(where) > 4 else None
+    if type(where) is not list or len(where) <= 4:
+        return None
+    _strategy, _node, _soft, _labels, group, *_rest = where
+    return cast("list[Any] | None", group)
 
 
 def captured(group: list[Any] | None) -> list[Any] | None:
     """Return the group that what runs in one submits its own work to: any bundle, or None."""
-    return [group[0], -1, True] if group is not None and group[2] else None
+    if group is None:
+        return None
+    group_id, _bundle, captures_children = group
+    return [group_id, -1, True] if captures_children else None
 
 
 class TaskClass:

@@ -423,15 +423,19 @@ class Host:
         if early:
             work.cancelled = {item for _, _, item in early}
         self._queue([work])
-        for cancelled in early:
-            self.tasks.cancel_waiting(work, cancelled[2])
-            self._early.pop(cancelled, None)
+        for _, _, item in early:
+            self.tasks.cancel_waiting(work, item)
+            self._early.pop((client, first, item), None)
 
     def _cancelled_early(
         self, client: bytes, first: int, low: int, high: int
     ) -> list[tuple[bytes, int, int]]:
         known = list(self._early)  # In one step: another thread may add to them.
-        return [key for key in known if key[:2] == (client, first) and low <= key[2] < high]
+        return [
+            (owner, batch, item)
+            for owner, batch, item in known
+            if (owner, batch) == (client, first) and low <= item < high
+        ]
 
     # -- the lifeline (background thread) ----------------------------------------------------------
 

@@ -189,8 +189,9 @@ class Service(Workplace):
 
     def _is_refused(self, call: ActorCall) -> bool:
         """Whether a call has more in it than data; its caller is told, and nothing is unpickled."""
-        method = call.method
-        overrides = unpackb(method)[2] if isinstance(method, bytes) else {}
+        overrides: dict[str, Any] = {}
+        if isinstance(call.method, bytes):
+            _name, _group, overrides, *_key = unpackb(call.method)
         if outcome.is_data(call.arguments) and "retry" not in overrides:
             return False
         error = errors.SecurityError(

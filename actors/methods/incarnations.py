@@ -48,7 +48,7 @@ class Lives(Generic[A]):
                 return instance
             latest = instance.incarnation
         else:
-            latest = self._over[call.actor][0] if call.actor in self._over else -1
+            latest, _cause = self._over.get(call.actor, (-1, b""))
         if call.incarnation > latest:
             self._early.setdefault(call.actor, []).append(call)
         return None
@@ -104,7 +104,8 @@ class Lives(Generic[A]):
 
     def cause(self, actor: bytes) -> bytes:
         """Return why an actor has ended here, or b""."""
-        return self._over[actor][1] if actor in self._over else b""
+        _incarnation, cause = self._over.get(actor, (-1, b""))
+        return cause
 
     def waiting(self) -> list[ActorCall]:
         """Return the calls for lives that have not begun (any thread)."""

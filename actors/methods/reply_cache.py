@@ -64,7 +64,8 @@ class Answers:
         self._left.append((client, numbers, outcomes, nbytes))
         self._nbytes += nbytes
         while self._nbytes > KEPT_BYTES_MAX:
-            self._nbytes -= self._left.popleft()[3]
+            _client, _numbers, _outcomes, evicted_bytes = self._left.popleft()
+            self._nbytes -= evicted_bytes
 
     def again(
         self, client: ProcessId, number: int, returns: int, *, lost: Callable[[], bytes]

@@ -84,7 +84,7 @@ class Threads:
             self._begin((instance, group, call))
 
     def _begin(self, job: _Job) -> None:
-        group = job[1]
+        _instance, group, _call = job
         pool = self._pools.get(group)
         if pool is None:
             pool = self._pools[group] = _Pool()

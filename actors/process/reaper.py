@@ -172,7 +172,9 @@ def children() -> list[int]:
 def _is_child(pid: str) -> bool:
     try:
         with open(f"/proc/{pid}/stat", "rb") as stat:
-            return int(stat.read().rpartition(b")")[2].split()[1]) == os.getpid()
+            _pid_and_name, _bracket, fields = stat.read().rpartition(b")")
+            _state, parent_pid, *_rest = fields.split()
+            return int(parent_pid) == os.getpid()
     except (FileNotFoundError, ProcessLookupError):
         return False
 

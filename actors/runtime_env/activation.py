@@ -33,7 +33,7 @@ from zray.protocol.runtime_env import (
     setup_s,
 )
 
-_REFERENCE = re.compile(r"\$\{(\w+)\}")
+_REFERENCE = re.compile(r"\$\{(?P<name>\w+)\}")
 _INSTALLED = ("site-packages", "dist-packages")
 _READ_AT_START = re.compile(
     r"PYTHON.*|MIMALLOC_.*"  # The interpreter.
@@ -156,7 +156,7 @@ def _set_variables(variables: Mapping[str, str]) -> None:
     before = dict(os.environ)
     for name, text in variables.items():
         if name not in (ENVIRONMENT_VARIABLE, GPU_VARIABLE):
-            os.environ[name] = _REFERENCE.sub(lambda found: before.get(found[1], ""), text)
+            os.environ[name] = _REFERENCE.sub(lambda found: before.get(found["name"], ""), text)
 
 
 def _joined(*entries: str | None) -> str:

@@ -225,11 +225,12 @@ def _is_there(requirement: str) -> bool:
     found = _PLAIN.fullmatch(requirement)
     if found is None:
         return False  # The installer knows what it means.
+    name, pinned_version = found.groups()
     try:
-        version = metadata.version(found[1])
+        version = metadata.version(name)
     except metadata.PackageNotFoundError:
         return False
-    return found[2] in (None, version)
+    return pinned_version in (None, version)
 
 
 def home_of(directory: str) -> str:

@@ -30,8 +30,9 @@ def demand_s() -> float:
     used_s = time.process_time()
     try:
         with open("/proc/self/schedstat", "rb", buffering=0) as file:
-            return used_s + int(file.read().split()[1]) / 1e9
-    except (OSError, IndexError, ValueError):
+            _running_ns, runnable_ns, *_rest = file.read().split()
+            return used_s + int(runnable_ns) / 1e9
+    except (OSError, ValueError):
         return used_s  # The system does not tell: on a busy machine a process may seem to wait.
 
 
@@ -51,7 +52,8 @@ class Idleness:
 
     def look(self, now: float, demand_s: float) -> bool:
         """Return whether the process has waited since the last look."""
-        passed, used = now - self._seen[0], demand_s - self._seen[1]
+        last_time, last_demand_s = self._seen
+        passed, used = now - last_time, demand_s - last_demand_s
         self._seen = (now, demand_s)
         waits = used < passed * _IDLE_SHARE
         if waits != self.waits:

@@ -170,7 +170,8 @@ def setrlimit(kind: int, limits: tuple[int, int]) -> None:
     What a task starts is bound by the soft one as well, until it raises that itself.
     """
     soft, hard = limits
-    _setrlimit(kind, (soft, _higher(hard, resource.getrlimit(kind)[1])))
+    _current_soft, current_hard = resource.getrlimit(kind)
+    _setrlimit(kind, (soft, _higher(hard, current_hard)))
 
 
 def _higher(one: int, other: int) -> int:

@@ -196,9 +196,11 @@ class TaskRunner:
                 self.workplace.usage.loaded()
             if work.mode == MODE_MAP:
                 which = (work.client, work.first)
-                if self._items[0] != which:
-                    self._items = (which, self._load_items(work))
-                return self._items[1]
+                cached_map, items = self._items
+                if cached_map != which:
+                    items = self._load_items(work)
+                    self._items = (which, items)
+                return items
             self.let_go()
             work.calls = calls = msgpack.unpackb(work.payload)
             return cast("list[Any]", calls)
@@ -215,7 +217,8 @@ class TaskRunner:
     @property
     def keeps_items(self) -> bool:
         """Whether the items of a map are kept for a range of it that may come."""
-        return bool(self._items[1])
+        _cached_map, items = self._items
+        return bool(items)
 
     def let_go(self) -> None:
         """No range of the last map is to come."""

@@ -33,7 +33,7 @@ from zray.protocol.limits import (
 )
 
 from .resource_usage import Usage
-from .task_stats import Run, Tally, summed
+from .task_stats import Run, Tally, Totals, summed
 
 TASK = "task_executed"
 CALL = "call_executed"
@@ -66,9 +66,9 @@ class EventBuffer:
         self._remind = remind
         self._reminded = False
         self._dropped = 0
-        self._missed: dict[tuple[str, str], list[float]] = {}
+        self._missed: dict[tuple[str, str], Totals] = {}
         """Runs without a row, as sums that only grow: any thread adds to them."""
-        self._told: dict[tuple[str, str], list[float]] = {}
+        self._told: dict[tuple[str, str], Totals] = {}
         """What of these missed() has returned."""
 
     def ran(
@@ -99,7 +99,7 @@ class EventBuffer:
             rows.append((kind, name, client, number, began, ended, count, failed))
         else:
             self._dropped += count
-            self._miss((kind, name), count, failed, ended - began)
+            self._miss(kind, name, count, failed, ended - began)
         # Behind the append: take() clears it before it looks at the rows.
         if not self._reminded:
             self._reminded = True
@@ -108,25 +108,26 @@ class EventBuffer:
     def _has_room(self, duration_s: float) -> bool:
         return duration_s >= _LONG_S and len(self._rows) < self._rows_max
 
-    def _miss(self, function: tuple[str, str], count: int, failed: int, busy_s: float) -> None:
-        sums = self._missed.get(function)
+    def _miss(self, kind: str, name: str, count: int, failed: int, busy_s: float) -> None:
+        sums = self._missed.get((kind, name))
         if sums is None:
             if len(self._missed) >= FUNCTIONS_COUNTED_MAX:
-                function = (function[0], OTHER)
-            sums = self._missed.setdefault(function, [0, 0, 0.0])
-        sums[0] += count
-        sums[1] += failed
-        sums[2] += busy_s
+                name = OTHER
+            sums = self._missed.setdefault((kind, name), Totals())
+        sums.ran += count
+        sums.failed += failed
+        sums.busy_s += busy_s
 
     def missed(self) -> list[Run]:
         """Return the sums of the runs that have had no row since it was asked last."""
         found: list[Run] = []
-        for function, sums in list(self._missed.items()):
-            now, told = list(sums), self._told.get(function, [0, 0, 0.0])
-            if now[0] > told[0]:
-                self._told[function] = now
-                ran, failed, busy_s = (new - old for new, old in zip(now, told, strict=True))
-                found.append((function[1], function[0] == CALL, int(ran), int(failed), busy_s))
+        for (kind, name), sums in list(self._missed.items()):
+            now = Totals(sums.ran, sums.failed, sums.busy_s)
+            told = self._told.get((kind, name), Totals())
+            if now.ran > told.ran:
+                self._told[kind, name] = now
+                ran, failed = now.ran - told.ran, now.failed - told.failed
+                found.append((name, kind == CALL, ran, failed, now.busy_s - told.busy_s))
         return found
 
     def take(self) -> tuple[list[Row], int]:
@@ -232,7 +233,11 @@ class Events:
             )
             yield
         if self.usage is not None and rows:
-            self.usage.called((row[1], row[5] - row[4]) for row in rows if row[0] == CALL)
+            self.usage.called(
+                (name, ended - began)
+                for kind, name, _client, _number, began, ended, _count, _failed in rows
+                if kind == CALL
+            )
         if self._used:
             used, self._used = self._used, []
             call(messages.EVENTS, b"", [*_tally(0, []), used], None)

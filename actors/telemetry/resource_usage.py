@@ -89,12 +89,13 @@ class Usage:
                 self._quick_s += took_s
                 return
             task_class.looks_left -= 1  # Its next ones are placed by what these use.
-        used = self._look(task_class.name, took_s)
-        if took_s < _CPU_KNOWN_S:
-            used[1] = -1
+        took_us, cpu_us, peak_bytes = self._look(task_class.name, took_s)
+        used = [took_us, -1 if took_s < _CPU_KNOWN_S else cpu_us, peak_bytes]
         if work.direct:
             self._tell(task_class.name, False, used)
-        elif work.used is None or work.used[2] < used[2]:
+            return
+        _took_us, _cpu_us, highest_bytes = work.used or (0, 0, -1)
+        if highest_bytes < peak_bytes:
             work.used = used
 
     def called(self, calls: Iterable[tuple[str, float]]) -> None:

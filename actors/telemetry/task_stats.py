@@ -13,6 +13,7 @@ from threading import Lock
 from types import TracebackType
 from typing import Any
 
+from zray._records import define
 from zray.errors import TaskCancelledError, TaskError
 from zray.protocol.events import OTHER
 from zray.protocol.limits import (
@@ -27,12 +28,31 @@ Run = tuple[str, bool, int, int, float]
 """(name, whether it is a call of an actor, how many ran, how many of these raised, seconds)."""
 
 
+@define
+class _ErrorGroup:
+    """Errors of one type that one function raised at the same source line."""
+
+    message: str
+    traceback: str
+    count: int
+    first_time: float
+
+
+@define
+class Totals:
+    """Cumulative counters for the runs of one function."""
+
+    ran: int = 0
+    failed: int = 0
+    busy_s: float = 0.0
+
+
 class Tally:
     """The sums of one worker since its node was told last. Any thread calls raised()."""
 
     def __init__(self) -> None:
         self._noting = Lock()
-        self._errors: dict[tuple[str, str, str], list[Any]] = {}
+        self._errors: dict[tuple[str, str, str], _ErrorGroup] = {}
         self._left_out = 0
 
     def raised(self, error: BaseException, where: str) -> bool:
@@ -44,7 +64,8 @@ class Tally:
         """
         if isinstance(error, TaskCancelledError):
             return False  # Somebody wanted it so.
-        alike = (where, _kind(error), _place(error.__traceback__))
+        kind = _kind(error)
+        alike = (where, kind, _place(error.__traceback__))
         with self._noting:
             if alike in self._errors or len(self._errors) >= ERROR_KINDS_MAX:
                 return self._note(alike, ("", ""))
@@ -52,7 +73,7 @@ class Tally:
         # one without its traceback could leave.
         report = TaskError.from_exception(error, function_name=where, pid=0, node_id="")
         text = report.traceback_text.encode(errors="replace")[-ERROR_TRACEBACK_BYTES_MAX:]
-        told = (_message(report.summary, alike[1]), text.decode(errors="ignore"))
+        told = (_message(report.summary, kind), text.decode(errors="ignore"))
         with self._noting:
             return self._note(alike, told)
 
@@ -60,11 +81,11 @@ class Tally:
         is_first = not self._errors and not self._left_out
         row = self._errors.get(alike)
         if row is not None:
-            row[5] += 1
+            row.count += 1
         elif len(self._errors) >= ERROR_KINDS_MAX:
             self._left_out += 1
         else:
-            self._errors[alike] = [*alike, *told, 1, time.time()]
+            self._errors[alike] = _ErrorGroup(*told, 1, time.time())
         return is_first
 
     def take(self) -> tuple[list[list[Any]], int]:
@@ -72,22 +93,29 @@ class Tally:
         with self._noting:
             errors, self._errors = self._errors, {}
             left_out, self._left_out = self._left_out, 0
-        return [[*row] for row in errors.values()], left_out
+        rows = [
+            [*alike, row.message, row.traceback, row.count, row.first_time]
+            for alike, row in errors.items()
+        ]
+        return rows, left_out
 
 
 def summed(runs: Iterable[Run]) -> list[list[Any]]:
     """Return [name, whether calls of actors, ran, failed, seconds] for each function."""
-    sums: dict[tuple[str, bool], list[Any]] = {}
+    sums: dict[tuple[str, bool], Totals] = {}
     for name, is_call, ran, failed, busy_s in runs:
         row = sums.get((name, is_call))
         if row is None:
             if len(sums) >= FUNCTIONS_COUNTED_MAX:
                 name = OTHER
-            row = sums.setdefault((name, is_call), [name, is_call, 0, 0, 0.0])
-        row[2] += ran
-        row[3] += failed
-        row[4] += busy_s
-    return [[row[0][:FUNCTION_NAME_CHARACTERS_MAX], *row[1:]] for row in sums.values()]
+            row = sums.setdefault((name, is_call), Totals())
+        row.ran += ran
+        row.failed += failed
+        row.busy_s += busy_s
+    return [
+        [name[:FUNCTION_NAME_CHARACTERS_MAX], is_call, row.ran, row.failed, row.busy_s]
+        for (name, is_call), row in sums.items()
+    ]
 
 
 def _kind(error: BaseException) -> str:
