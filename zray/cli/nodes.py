@@ -20,7 +20,7 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from zray import errors
-from zray.cli import backup, join
+from zray.cli import join, restore as new_cluster
 from zray.cli.cleanup import node_directories
 from zray.host import node_directory
 from zray.host.node_release import other_release
@@ -139,7 +139,7 @@ def start(
     if cluster is not None:
         join.refuse_second_cluster(where, cluster)
     if restore is not None:
-        backup.do("restore", where, os.path.abspath(restore))
+        new_cluster.do("restore", where, os.path.abspath(restore))
     from zray.launch import nodes
 
     process = nodes.launch_node(where, settings)
