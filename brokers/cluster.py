@@ -315,8 +315,9 @@ class Cluster:
             if received is None:
                 self.has_more = False
                 break
-            handle(self, *received)
-            nbytes += _MESSAGE_BYTES + sum(map(len, received[2]))
+            sender, header, payloads = received
+            handle(self, sender, header, payloads)
+            nbytes += _MESSAGE_BYTES + sum(map(len, payloads))
         while self.inbox.departed:
             self._departed(self.inbox.departed.popleft())
 
@@ -328,10 +329,11 @@ class Cluster:
             if received is None:
                 self.has_more = False
                 break
-            handle(self, *received)
+            sender, header, payloads = received
+            handle(self, sender, header, payloads)
             if node.loop.stirred:
                 return
-            nbytes += _MESSAGE_BYTES + sum(map(len, received[2]))
+            nbytes += _MESSAGE_BYTES + sum(map(len, payloads))
         if self.has_more or inbox.has_ended:
             self.has_more = node.loop.stirred = True
 

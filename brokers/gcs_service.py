@@ -18,7 +18,7 @@ from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId
 from zray.protocol.roles import Role
 
-from .gcs.commands import Command
+from .gcs.commands import Command, VoterStatus
 from .gcs_client.acl import KeyList
 from .gcs_client.add_member import Enrolment
 from .gcs_client.admin import VoterQuestions
@@ -262,7 +262,8 @@ class ClusterGcs:
 
         def listed(rows: Any, error: errors.GcsError | None) -> None:
             if error is None:
-                self._followers = [row[1] for row in rows if row[2] == "learner"]
+                members = map(VoterStatus._make, rows)
+                self._followers = [each.address for each in members if each.role == "learner"]
 
         with contextlib.suppress(errors.GcsUnavailableError):  # With the next look.
             self._ask(Command("VOTERS"), listed)

@@ -629,7 +629,7 @@ class Node:
             rule(who, *message[frames.FIELDS])
         except Exception as error:  # A broken client must not end the node that serves others.
             self.refuse(process, error)
-            if len(packed) > 2 and packed[2] in messages.REQUESTS:
+            if frames.packed_kind(packed) in messages.REQUESTS:
                 self.post.answer(process, None, error)
 
     def put_off(self, command: Fork, error: OSError) -> None:

@@ -178,7 +178,10 @@ class RuntimeContext:
     def should_capture_child_tasks_in_placement_group(self) -> bool:
         """Whether what runs here has its own tasks run in its placement group."""
         running = _global_state.execution()
-        return running is not None and running.place.group is not None and running.place.group[2]
+        if running is None or running.place.group is None:
+            return False
+        _group_id, _bundle_index, capture_child_tasks = running.place.group
+        return bool(capture_child_tasks)
 
     def get_resource_ids(self) -> dict[str, list[str]]:
         """Return the same as get_accelerator_ids()."""

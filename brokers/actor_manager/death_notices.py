@@ -32,7 +32,11 @@ def tell_states(post: Post, process: ProcessId, rows: list[list[Any]]) -> None:
     Where nobody knows what had begun in a life that is over, a call that is sent to it later would
     be lost with the others. So the thread that reads the lifeline hears of its end at once.
     """
-    over = [[row[0], row[4] - 1] for row in rows if row[4] and row[1] in _NEXT and row[6] is None]
+    over = [
+        [actor, incarnation - 1]
+        for actor, state, _process, _endpoint, incarnation, _cause, begun in rows
+        if incarnation and state in _NEXT and begun is None
+    ]
     if over:
         post.tell(process, messages.LIVES_OVER, over)
     post.send(process, messages.ACTOR_STATE, rows)

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 from zray._records import define, frozen
 from zray.protocol import messages
@@ -191,9 +190,10 @@ class Actor:
     @property
     def group(self) -> bytes:
         """The placement group that it lives in, b"" for none."""
-        where: list[Any] = self.details.get("where") or []
-        found: bytes = where[4][0] if len(where) > 4 and where[4] else b""
-        return found
+        match self.details.get("where"):
+            case [_strategy, _node, _soft, _selector, [bytes(group_id), *_], *_]:
+                return group_id
+        return b""
 
     @property
     def is_journaled(self) -> bool:

@@ -106,8 +106,9 @@ class Inheritance:
         actor = Actor(identity, owner, class_id, details, arguments)
         actor.incarnation, actor.restarts_left, place, actor.journal_at, job = life
         if place is not None:
-            actor.worker, actor.state = place[0], ALIVE
-            self.pids[place[0]] = place[1]
+            worker, pid = place
+            actor.worker, actor.state = worker, ALIVE
+            self.pids[worker] = pid
         actor.watchers.clear()
         kept = self.kept.setdefault(home, {})
         before = kept.get(identity)

@@ -126,7 +126,7 @@ class ActorWatchers:
         The latter tells those who know of it by an actor whose home is there.
         """
         if node_of(worker) == sender:
-            places = [each for each in self.by_place if each[1] == worker]
+            places = [(node, each) for node, each in self.by_place if each == worker]
         else:
             places = [each for each in ((sender, worker),) if each in self.by_place]
         told: set[ProcessId] = set()

@@ -127,4 +127,4 @@ class Adoptions:
         words, self._last_words = self._last_words, []
         for worker, packed in words:
             told = frames.unpack(packed)
-            self._node.told_rules[told[1]](worker, *told[3:])
+            self._node.told_rules[told[frames.KIND]](worker, *told[frames.FIELDS])

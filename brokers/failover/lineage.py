@@ -154,7 +154,8 @@ class InheritedLineage:
             elif task not in found:
                 found[task] = batch = self._batch(task)
                 if batch is not None and not batch[0].why_not:
-                    inputs = batch[0].inputs[batch[1]]
+                    submitted, item = batch
+                    inputs = submitted.inputs[item]
                     ahead += [one for one in inputs if node.objects.homes.is_inherited(one)]
             else:
                 ahead.pop()

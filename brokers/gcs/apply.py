@@ -167,11 +167,13 @@ def _successor(state: State, fields: Any, _now: float) -> Applied:
 
 
 def _leave(state: State, fields: Any, now: float) -> Applied:
-    return end_of_node(state, fields[0], fields[1], "its node has left", now)
+    node_id, incarnation = fields
+    return end_of_node(state, node_id, incarnation, "its node has left", now)
 
 
 def _node_died(state: State, fields: Any, now: float) -> Applied:
-    return end_of_node(state, fields[0], fields[1], f"its node died: {fields[2]}", now)
+    node_id, incarnation, cause = fields
+    return end_of_node(state, node_id, incarnation, f"its node died: {cause}", now)
 
 
 # ---------------------------------------------------------------------------------------- actors

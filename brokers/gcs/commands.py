@@ -51,6 +51,17 @@ class Command(NamedTuple):
     fields: tuple[Any, ...] = ()
 
 
+class VoterStatus(NamedTuple):
+    """One row of the reply to VOTERS."""
+
+    voter_id: bytes
+    address: str
+    role: str
+    match_index: int
+    is_leader: bool
+    silent_s: float
+
+
 @dataclass(frozen=True, slots=True)
 class Row:
     """One row of the table of commands."""
@@ -212,24 +223,28 @@ def _some_of(checks: Mapping[str, Check], required: frozenset[str]) -> Check:
 
 
 def _comparison(row: Any) -> bool:
+    if type(row) is not list or len(row) != 4:
+        return False
+    table, key, target, expected = row
     return (
-        type(row) is list
-        and len(row) == 4
-        and _readable(row[0])
-        and _key(row[1])
-        and row[2] in ("exists", "missing", "value", "revision")
-        and (row[3] is None or _bytes(row[3]) or is_count(row[3]))
+        _readable(table)
+        and _key(key)
+        and target in ("exists", "missing", "value", "revision")
+        and (expected is None or _bytes(expected) or is_count(expected))
     )
 
 
 def _operation(row: Any) -> bool:
-    if type(row) is not list or len(row) < 3 or not _key(row[2]):
-        return False
-    if row[0] == "put":
-        return len(row) == 4 and _writable(row[1]) and _bytes(row[3])
-    if row[0] == "delete":
-        return len(row) == 3 and _writable(row[1])
-    return row[0] == "get" and len(row) == 3 and _readable(row[1])
+    match row:
+        case ["put", table, key, value]:
+            is_valid = _writable(table) and _key(key) and _bytes(value)
+        case ["delete", table, key]:
+            is_valid = _writable(table) and _key(key)
+        case ["get", table, key]:
+            is_valid = _readable(table) and _key(key)
+        case _:
+            is_valid = False
+    return is_valid and type(row) is list
 
 
 def _list_of(check: Check) -> Check:

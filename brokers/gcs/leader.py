@@ -241,16 +241,20 @@ class Replica:
             RemoteProtocolError: the message is malformed, and ignored.
         """
         kind, fields = unpack(frame, to_gcs=True)
-        if kind == COMMANDS or len(fields[2]) != 1:
+        if kind == COMMANDS:
             return None
-        session, command = self.machine.sessions.get(fields[0]), _soft_command(fields[2][0])
-        is_its_own = self._peer_of_session.get(fields[0]) == peer
+        name, _acknowledged, commands = fields
+        if len(commands) != 1:
+            return None
+        session, command = self.machine.sessions.get(name), _soft_command(commands[0])
+        is_its_own = self._peer_of_session.get(name) == peer
         if command.name != "RENEW" or session is None or not is_its_own:
             return None
         if not self._speaks(session):
             return None
-        self._renew(peer, fields[0], session, (*command.fields[:2], None), now)
-        return self._soft_replies.pop()[1]
+        self._renew(peer, name, session, (*command.fields[:2], None), now)
+        _peer, reply = self._soft_replies.pop()
+        return reply
 
     def _set_load(self, session: Session | None, load: bytes) -> None:
         """A row is the node's whose session it comes in, whatever it says of itself."""
@@ -479,9 +483,10 @@ class Replica:
 
     def _lives_on(self, command: Command, now: float) -> bool:
         """Whether it ends a life that was silent, and has renewed its lease since."""
-        if command.name != "NODE_DIED" or command.fields[2] != _SILENT:
+        if command.name != "NODE_DIED":
             return False
-        return self._deadlines.get(command.fields[0], now) > now
+        node_id, _incarnation, cause = command.fields
+        return cause == _SILENT and self._deadlines.get(node_id, now) > now
 
     def _sweep(self, now: float) -> None:
         for peer in [one for one, at in self._heard_peers.items() if now - at > PEER_SILENT_S]:

@@ -135,6 +135,10 @@ def _names_keys(fields: Any) -> bool:
 # -- what is its own -------------------------------------------------------------------------------
 
 
+# Positions in an operation of TRANSACT. These rules see a row before its length is validated.
+_OP, _TABLE, _KEY = range(3)
+
+
 def _is_of(node: bytes, identity: Any) -> bool:
     return type(identity) is bytes and identity[:NODE_PREFIX_BYTES] == node[:NODE_PREFIX_BYTES]
 
@@ -184,7 +188,8 @@ def _transact(_role: Role, node: bytes, *branches: list[list[Any]]) -> bool:
     own = job_place(node[:NODE_PREFIX_BYTES]), detached_key(node[:NODE_PREFIX_BYTES])
     writes = [row for branch in branches[1:] for row in branch]
     return all(
-        row[0] == "get" or (row[1] == "cluster" and row[2].startswith(own)) for row in writes
+        row[_OP] == "get" or (row[_TABLE] == "cluster" and row[_KEY].startswith(own))
+        for row in writes
     )
 
 

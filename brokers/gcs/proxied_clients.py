@@ -177,9 +177,10 @@ class Peers:
                 self._has_heard_relay = True
             if len(frames) == 1:
                 return Said(connection, Role.NODE, b"", frames[0])
-            if len(frames) == 3 and frames[1] == VOTER:
-                return VoterSaid(frames[0], frames[2])
             if len(frames) == 3:
+                sender, tag, body = frames
+                if tag == VOTER:
+                    return VoterSaid(sender, body)
                 return self._said(connection, *frames)
             if len(frames) != 2 or frames[0]:
                 raise RemoteProtocolError(f"a message of {len(frames)} frames to the GCS")

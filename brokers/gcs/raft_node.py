@@ -170,7 +170,8 @@ class Voter:
         if said.kind == PAGE and self.consensus.leader == said.sender:
             self._take_page(said.sender, *said.fields)
         elif said.kind == PAGE_TAKEN:
-            self._page_taken(said.sender, said.fields[0], now)
+            (number,) = said.fields
+            self._page_taken(said.sender, number, now)
 
     @property
     def clusters(self) -> tuple[bytes, ...]:

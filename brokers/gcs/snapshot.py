@@ -107,7 +107,7 @@ class OutgoingTables:
         last, store = self._store.applied, self._store
         place = (last, store.entries.term_at(last), store.revision)
         self.fields = [self.number, *place, rows, changes]
-        self.nbytes = sum(len(row[1]) + len(row[2]) for row in rows)
+        self.nbytes = sum(len(key) + len(value) for _table, key, value, _created, _modified in rows)
 
 
 class IncomingTables:

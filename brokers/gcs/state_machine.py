@@ -270,7 +270,8 @@ class StateMachine:
             assert session.blobs, f"{name.hex()}: a session without a trace would be forgotten"
             stored = dict(self._store.scan(_TABLE, name).entries)
             assert stored.keys() == session.blobs.keys(), f"{name.hex()}: blobs differ"
-            durable = {row[0] for entry in stored.values() for row in unpackb(entry.value)[4]}
+            blobs = (unpackb(entry.value) for entry in stored.values())
+            durable = {number for *_header, answers in blobs for number, *_answer in answers}
             assert session.answers.keys() <= durable, f"{name.hex()}: an answer only in memory"
         living = {
             key: record.incarnation

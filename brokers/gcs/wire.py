@@ -26,6 +26,7 @@ from typing import Any
 
 from zray.errors import RemoteProtocolError
 from zray.protocol.packing import packb, unpack_plain
+from zray.protocol.validators import list_of
 
 VERSION = 1
 SESSION_BYTES = 16
@@ -74,27 +75,18 @@ def _answers(value: Any) -> bool:
     )
 
 
-def _changes(value: Any) -> bool:
-    return type(value) is list and all(
-        type(row) is list
-        and len(row) == 4
-        and _count(row[0])
-        and _bytes(row[1])
-        and (row[2] is None or _bytes(row[2]))
-        and _count(row[3])
-        for row in value
-    )
+def _is_change(row: Any) -> bool:
+    if type(row) is not list or len(row) != 4:
+        return False
+    revision, key, value, created = row
+    return _count(revision) and _bytes(key) and (value is None or _bytes(value)) and _count(created)
 
 
-def _watches(value: Any) -> bool:
-    return type(value) is list and all(
-        type(row) is list
-        and len(row) == 3
-        and _text(row[0])
-        and _bytes(row[1])
-        and type(row[2]) is int
-        for row in value
-    )
+def _is_watch(row: Any) -> bool:
+    if type(row) is not list or len(row) != 3:
+        return False
+    table, prefix, upto = row
+    return _text(table) and _bytes(prefix) and type(upto) is int
 
 
 def _rows(value: Any) -> bool:
@@ -109,8 +101,8 @@ _FIELDS: dict[int, tuple[str, tuple[Check, ...]]] = {
     ANSWERS: ("ANSWERS", (_bytes, _session, _count, _answers)),
     EXPECTED: ("EXPECTED", (_bytes, _session, _count)),
     REFUSED: ("REFUSED", (_bytes, _session, _text, _text)),
-    RENEWED: ("RENEWED", (_bytes, _session, _number, _count, _watches)),
-    EVENTS: ("EVENTS", (_bytes, _text, _bytes, _count, _count, _changes)),
+    RENEWED: ("RENEWED", (_bytes, _session, _number, _count, list_of(_is_watch))),
+    EVENTS: ("EVENTS", (_bytes, _text, _bytes, _count, _count, list_of(_is_change))),
     COMPACTED: ("COMPACTED", (_bytes, _text, _bytes, _count)),
     LOADS: ("LOADS", (_bytes, _count, _count, _rows)),
     UNAVAILABLE: ("UNAVAILABLE", (_bytes, _session, _text)),

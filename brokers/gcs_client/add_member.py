@@ -12,7 +12,7 @@ from typing import Any
 
 from zray.errors import GcsError, GcsUnavailableError
 
-from ..gcs.commands import Command
+from ..gcs.commands import Command, VoterStatus
 from ..raft.configuration import votes_wanted
 from .session import Done
 
@@ -59,7 +59,7 @@ class Enrolment:
             self._is_asked = False
             if error is not None:
                 return  # The GCS is not there for now.
-            addresses = {row[0]: row[1] for row in rows}
+            addresses = {each.voter_id: each.address for each in map(VoterStatus._make, rows)}
             if addresses.get(voter) == self._address:
                 self._took(voter)
             elif voter in addresses or self._address in addresses.values() or self._is_wanted:
@@ -112,6 +112,7 @@ class Enrolment:
 
 def _lacks_votes(rows: list[list[Any]]) -> bool:
     """Return whether the leader is about to promote a learner, given the answer to VOTERS."""
-    votes: int = sum(role == "voter" for _voter, _address, role, *_progress in rows)
-    waiting = sum(role != "voter" and silent_s < _LOOK_S for _, _, role, _, _, silent_s in rows)
+    members = [VoterStatus(*row) for row in rows]
+    votes = sum(each.role == "voter" for each in members)
+    waiting = sum(each.role != "voter" and each.silent_s < _LOOK_S for each in members)
     return votes < votes_wanted(votes + waiting)

@@ -14,7 +14,7 @@ from typing import Any
 from zray.errors import GcsError, RemoteProtocolError, ZrayError
 from zray.protocol.ids import NodeId
 
-from ..gcs.commands import Command
+from ..gcs.commands import Command, VoterStatus
 from .session import Done
 
 _CHANGES = {"remove": "VOTER_REMOVE", "lead": "VOTER_LEAD"}
@@ -65,7 +65,10 @@ class VoterQuestions:
                 answer(None if error else [_row(each) for each in rows], error)
                 return
             address = self._address_of(node)
-            found = [each[0] for each in rows if each[1] == address or each[0] == node]
+            members = map(VoterStatus._make, rows)
+            found = [
+                one.voter_id for one in members if one.address == address or one.voter_id == node
+            ]
             if not found:
                 text = f"no GCS process beside node {node.hex()} shares the tables"
                 answer(None, GcsError(f"{text}: `zray-node gcs` shows those that do"))

@@ -13,7 +13,7 @@ from typing import Any
 
 from zray.errors import GcsError, GcsUnavailableError
 
-from ..gcs.commands import Command
+from ..gcs.commands import Command, VoterStatus
 from .leader_tracker import Whereabouts
 from .session import Done
 
@@ -78,13 +78,14 @@ class Departure:
 
     def _listed(self, rows: list[Any], *, for_good: bool) -> None:
         voter = self._voter()
-        heard = [row for row in rows if row[0] != voter and row[5] < _SILENT_S]
-        heirs = [row for row in heard if row[2] == "voter"]
+        members = map(VoterStatus._make, rows)
+        heard = [row for row in members if row.voter_id != voter and row.silent_s < _SILENT_S]
+        heirs = [row for row in heard if row.role == "voter"]
         self._gives_vote = for_good and len(heirs) < len(heard)
         if self._whereabouts.is_here and heirs:
             self._hands_over = True
-            heir = max(heirs, key=lambda row: row[3])
-            self._try(Command("VOTER_LEAD", (heir[0],)), lambda _result: None)
+            heir = max(heirs, key=lambda row: row.match_index)
+            self._try(Command("VOTER_LEAD", (heir.voter_id,)), lambda _result: None)
         else:
             self._give_vote()
 

@@ -158,7 +158,8 @@ class GcsRelay:
             if frames is None:
                 break
             if len(frames) == 3:
-                self.voters.send(frames[1].decode(), frames[2])
+                _tag, address, body = frames
+                self.voters.send(address.decode(), body)
             else:
                 self._said.append(frames)
         if self._said or self._peer.has_message() or self.voters.is_behind:

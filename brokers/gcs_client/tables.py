@@ -357,11 +357,12 @@ class GcsTables:
             if error is not None:
                 done(None, error)
                 return
-            found.extend([space, name] for space, name, _actor in page[0])
-            if page[1] is None:
+            rows, cursor = page
+            found.extend([space, name] for space, name, _actor in rows)
+            if cursor is None:
                 done(found, None)
             else:
-                ask(page[1])
+                ask(cursor)
 
         ask(b"")
 
@@ -395,11 +396,12 @@ class GcsTables:
             if error is not None:
                 done(None, error)
                 return
-            found.extend(page[0])
-            if page[1] is None:
+            keys, cursor = page
+            found.extend(keys)
+            if cursor is None:
                 done(found, None)
             else:
-                ask(page[1])
+                ask(cursor)
 
         ask(b"")
 

@@ -114,7 +114,10 @@ def _is_early(cluster: ClusterParts, message: LinkMessage) -> bool:
     sender, header, _payloads = message
     member = cluster.members.get(sender.peer)
     if member is None:
-        is_void = sender.role is Role.NODE and frames.unpack(header)[1] not in cluster.open_rules
+        is_void = (
+            sender.role is Role.NODE
+            and frames.unpack(header)[frames.KIND] not in cluster.open_rules
+        )
         cluster.refused += is_void
         return is_void
     return member.role is Role.NODE and cluster.early_words.begins(message)
@@ -125,8 +128,9 @@ def _follows(cluster: ClusterParts, message: LinkMessage) -> bool:
 
     What the GCS says does not, and comes from the head: it is what the others wait for.
     """
-    early, peer = cluster.early_words, message[0].peer
-    if peer not in early.waiting or frames.unpack(message[1])[frames.KIND] in cluster.open_rules:
+    sender, header, _payloads = message
+    early, peer = cluster.early_words, sender.peer
+    if peer not in early.waiting or frames.unpack(header)[frames.KIND] in cluster.open_rules:
         return False
     follows = early.follows(message)
     if follows and early.overflows(peer):
@@ -419,9 +423,9 @@ def _to_worker(cluster: ClusterParts, peer: bytes, worker: bytes, *payloads: Pay
 def _tell_worker(node: NodeParts, peer: bytes, worker: bytes, packed: bytes) -> None:
     if node.scheduler.lending.is_lent_to(peer, worker):
         told = _inside(packed)
-        if told[1] not in _LIFELINE:
+        if told[frames.KIND] not in _LIFELINE:
             raise BreachError("TELL_WORKER of something else than its work")
-        node.post.tell(worker, told[1], *told[3:])
+        node.post.tell(worker, told[frames.KIND], *told[frames.FIELDS])
 
 
 def _from_worker(cluster: ClusterParts, _peer: bytes, worker: bytes, packed: bytes) -> None:

@@ -401,7 +401,8 @@ def _events(
     node: NodeParts, process: Process, packed: bytes, tally: list[Any], question: int | None
 ) -> None:
     node.catalog.ran(process.identity, process.pid, packed, tally)
-    for name, is_class, *used in tally[4] if len(tally) > 4 else ():
+    _runs, _functions, _errors, _errors_dropped, *usage = tally
+    for name, is_class, *used in usage[0] if usage else ():
         node.scheduler.fitting.uses.saw(name, used, is_class=is_class)
     if question is not None:
         node.process_questions.sent_events(process, question)

@@ -145,7 +145,8 @@ class Takeovers:
         nbytes = 0
         for row in self._homes.hand_over(homes, successor, values=is_node):
             part.append(row)
-            nbytes += len(row[3] or b"")
+            _object_id, _is_held, _length, result = row
+            nbytes += len(result or b"")
             if len(part) == _ROWS_MAX or nbytes > _BYTES_MAX:
                 self._say(successor, homes, part, is_last=False)
                 part, nbytes = [], 0

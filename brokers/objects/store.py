@@ -379,9 +379,9 @@ class Store:
 
     def registered(self, offset: int) -> None:
         """A leased extent holds a sealed object now: it is the node's."""
-        lease = self.leased.pop(offset, None)
-        if lease is not None and lease[2] and self._holes:
-            self._fill_holes(offset, lease[1])
+        _process, nbytes, fresh = self.leased.pop(offset, (b"", 0, False))
+        if fresh and self._holes:
+            self._fill_holes(offset, nbytes)
 
     def owns(self, process: bytes, offset: int) -> bool:
         """Return whether this extent is leased to this process."""
@@ -428,7 +428,7 @@ class Store:
         """
         if process in self._retained or not self.segment.client_locks.maps_store(process):
             return
-        offsets = {offset for offset, lease in self.leased.items() if lease[0] == process}
+        offsets = {offset for offset, (owner, _, _) in self.leased.items() if owner == process}
         for entry in self.directory.entries.values():
             if process in entry.pinned or process in entry.holders:
                 offsets.update(offset for offset in (entry.offset, *entry.copies) if offset >= 0)
@@ -460,7 +460,7 @@ class Store:
         self._asked.process_died(process)
         if any(request.process == process for request in self.waiting):
             self.waiting = deque(request for request in self.waiting if request.process != process)
-        for offset in [offset for offset, lease in self.leased.items() if lease[0] == process]:
+        for offset in [offset for offset, (owner, _, _) in self.leased.items() if owner == process]:
             self._take_back(offset)
 
     def _take_back(self, offset: int) -> None:
@@ -576,7 +576,7 @@ class Store:
         return {
             "capacity_bytes": self.segment.capacity_bytes,
             "used_bytes": self.allocator.used_bytes,
-            "leased_bytes": sum(lease[1] for lease in self.leased.values()),
+            "leased_bytes": sum(nbytes for _process, nbytes, _fresh in self.leased.values()),
             "waiting_allocations": len(self.waiting),
             "spill_bytes": self.spill.used_bytes,
             "restores": self.restores,

@@ -70,12 +70,13 @@ def refused_calls(payloads: Sequence[Any]) -> RefusedCalls | None:
     does not send.
     """
     inner = frames.unpack(bytes(payloads[0])) if payloads else [0, None]
-    if inner[1] == messages.CONSUMED and len(payloads) == 1:
+    kind = inner[frames.KIND]
+    if kind == messages.CONSUMED and len(payloads) == 1:
         _check_consumed(inner)
         return None
-    if inner[1] != messages.CALL or len(payloads) != 1:
-        raise RoleError(f"message {inner[1]!r} of a process of a gateway: it may call actors")
-    rows, incarnation = inner[3:5]
+    if kind != messages.CALL or len(payloads) != 1:
+        raise RoleError(f"message {kind!r} of a process of a gateway: it may call actors")
+    rows, incarnation = inner[frames.FIELDS]
     if type(rows) is not list or not rows:
         raise RoleError("calls of a gateway that are no list")
     if type(incarnation) is not int:
@@ -90,7 +91,8 @@ def refused_calls(payloads: Sequence[Any]) -> RefusedCalls | None:
 
 
 def _check_consumed(inner: Sequence[Any]) -> None:
-    if type(inner[3]) is not int or type(inner[4]) is not int:
+    number, index = inner[frames.FIELDS]
+    if type(number) is not int or type(index) is not int:
         raise RoleError("CONSUMED of a gateway with malformed fields")
 
 

@@ -56,11 +56,12 @@ class EarlyWords:
 
     def follows(self, message: Message) -> bool:
         """Keep a message behind others that wait; False: none of its sender's does."""
-        early = self.waiting.get(message[0].peer)
+        sender, header, payloads = message
+        early = self.waiting.get(sender.peer)
         if early is None:
             return False
         early.messages.append(message)
-        early.nbytes += len(message[1]) + sum(map(len, message[2]))
+        early.nbytes += len(header) + sum(map(len, payloads))
         return True
 
     def begins(self, message: Message) -> bool:

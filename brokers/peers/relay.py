@@ -144,7 +144,8 @@ class Relays:
         for packed in calls:
             opened = self._opened(process, packed)
             if opened is not None:
-                by_node.setdefault(opened[0], []).append(opened[1])
+                home, envelope = opened
+                by_node.setdefault(home, []).append(envelope)
         for home, sealed in by_node.items():
             self._send(home, sealed)
             if len(sealed) > 1 or len(sealed[0]) >= _LARGE_BYTES:
@@ -153,7 +154,7 @@ class Relays:
     def _opened(self, process: Process, packed: bytes) -> tuple[NodeId, bytes] | None:
         """Return the envelope of a FORWARD, behind the node it is for; None: it is refused."""
         try:
-            envelope: bytes = frames.unpack(packed)[3]
+            (envelope,) = frames.unpack(packed)[frames.FIELDS]
             check_envelope(envelope, process.identity)
             home = destination_node(envelope)
             if home == self._node:

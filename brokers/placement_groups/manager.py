@@ -162,8 +162,9 @@ class PlacementGroups:
     def _create(self, process: Process, fields: list[Any], answer: _Answer) -> None:
         group = process.identity + self._random_bytes(GROUP_ID_BYTES - len(process.identity))
         job = bytes.fromhex(self._job_of(process))
-        owner = self._owner_of(process, _creator(fields[5]) if len(fields) == 6 else b"")
-        spec = group_table.read_spec(group, fields[:5], job, bytes.fromhex(owner))
+        options, creator = fields[:5], fields[5:]
+        owner = self._owner_of(process, _creator(*creator) if len(creator) == 1 else b"")
+        spec = group_table.read_spec(group, options, job, bytes.fromhex(owner))
 
         def took(is_made: Any, error: Exception | None) -> None:
             if error is None and not is_made:

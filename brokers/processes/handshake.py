@@ -213,8 +213,8 @@ class Reception:
     def sweep(self, now: float) -> None:
         """Refuse those that have said nothing for too long; called twice a second."""
         self._reported.clear()
-        for stream, hello in list(self._hellos.items()):
-            if hello[1] in self._processes.by_id:
+        for stream, (_role, process_id, _pid, _details) in list(self._hellos.items()):
+            if process_id in self._processes.by_id:
                 self._refuse(stream, "HELLO of somebody who has come meanwhile")
             else:
                 self._admit(stream)

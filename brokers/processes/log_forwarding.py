@@ -42,7 +42,8 @@ class RepeatedLines:
         """Return what there is to show of new lines."""
         shown: list[Line] = []
         for line in lines:
-            is_text = line[2].strip() and not line[2].startswith(MARK)
+            _label, _is_stderr, text = line
+            is_text = text.strip() and not text.startswith(MARK)
             if self._last is not None and _said(line) == _said(self._last) and is_text:
                 self._last = line
                 self._more += 1

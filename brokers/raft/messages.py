@@ -25,7 +25,7 @@ from typing import Any
 from zray._records import frozen
 from zray.errors import RemoteProtocolError
 from zray.protocol.packing import packb, unpack_plain
-from zray.protocol.validators import Check, is_count, is_flag
+from zray.protocol.validators import Check, is_count, is_flag, list_of, or_none
 
 from .log import ENTRY, VOTER_ID_BYTES, VOTERS
 
@@ -53,45 +53,42 @@ def _index(value: Any) -> bool:
     return type(value) is int and -1 <= value < 1 << 62
 
 
-def _entries(value: Any) -> bool:
-    return type(value) is list and all(
-        type(row) is list
-        and len(row) == 3
-        and is_count(row[0])
-        and row[1] in (ENTRY, VOTERS)
-        and type(row[2]) is bytes
-        for row in value
+def _is_entry(row: Any) -> bool:
+    if type(row) is not list or len(row) != 3:
+        return False
+    term, kind, body = row
+    return is_count(term) and kind in (ENTRY, VOTERS) and type(body) is bytes
+
+
+def _is_snapshot_row(row: Any) -> bool:
+    if type(row) is not list or len(row) != 5:
+        return False
+    table, key, value, create_revision, modify_revision = row
+    return (
+        type(table) is str
+        and type(key) is bytes
+        and type(value) is bytes
+        and is_count(create_revision)
+        and is_count(modify_revision)
     )
 
 
-def _rows(value: Any) -> bool:
-    return type(value) is list and all(
-        type(row) is list
-        and len(row) == 5
-        and type(row[0]) is str
-        and type(row[1]) is bytes
-        and type(row[2]) is bytes
-        and is_count(row[3])
-        and is_count(row[4])
-        for row in value
+def _is_change(row: Any) -> bool:
+    if type(row) is not list or len(row) != 5:
+        return False
+    revision, table, key, value, create_revision = row
+    return (
+        is_count(revision)
+        and type(table) is str
+        and type(key) is bytes
+        and (value is None or type(value) is bytes)
+        and is_count(create_revision)
     )
 
 
-def _changes(value: Any) -> bool:
-    return value is None or (
-        type(value) is list
-        and all(
-            type(row) is list
-            and len(row) == 5
-            and is_count(row[0])
-            and type(row[1]) is str
-            and type(row[2]) is bytes
-            and (row[3] is None or type(row[3]) is bytes)
-            and is_count(row[4])
-            for row in value
-        )
-    )
-
+_entries = list_of(_is_entry)
+_rows = list_of(_is_snapshot_row)
+_changes = or_none(list_of(_is_change))
 
 _FIELDS: dict[int, tuple[str, tuple[Check, ...]]] = {
     ASK: ("ASK", (is_flag, is_count, is_count, is_flag)),

@@ -11,7 +11,7 @@ Never   reads a clock, opens a file or a socket; knows what an entry means, but 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from zray._records import frozen
 
@@ -53,6 +53,20 @@ class Words:
     fields: list[Any]
 
 
+class _Configuration(NamedTuple):
+    """A group, and the index of the log entry from which it applies."""
+
+    log_index: int
+    group: Group
+
+
+class _LeadershipTransfer(NamedTuple):
+    """The voter that is to lead next, and the time at which the leader aborts the transfer."""
+
+    transferee: bytes
+    deadline: float
+
+
 class Consensus:
     """One voter's part; see the module's docstring.
 
@@ -85,7 +99,7 @@ class Consensus:
         self._chance = chance
         self.is_founded = is_founded
         """Whether entries may follow those that are here."""
-        self._groups = [(entries.before, group)]
+        self._groups = [_Configuration(entries.before, group)]
         """Each group that holds since an entry; the last one counts."""
         self._add_groups(entries.since(entries.before))
         self.term, self._voted_for = vote.term, vote.voter
@@ -101,7 +115,7 @@ class Consensus:
         """The leader counts its questions whether it still leads."""
         self._begins_at = 0
         """The first entry of this leader's own; it may change the group once that is committed."""
-        self._heir: tuple[bytes, float] | None = None
+        self._heir: _LeadershipTransfer | None = None
         self._messages: list[Words] = []
         self._answers: list[Words] = []
         # Who led, or was about to, need not wait: nobody else does.
@@ -121,7 +135,7 @@ class Consensus:
     @property
     def group(self) -> Group:
         """Who votes, and who follows."""
-        return self._groups[-1][1]
+        return self._groups[-1].group
 
     @property
     def committed_group(self) -> Group:
@@ -145,7 +159,7 @@ class Consensus:
         """
         at, group = self._groups[-1]
         return self.me in group.voters or (
-            at > self.committed and self.me in self._groups[-2][1].voters
+            at > self.committed and self.me in self._groups[-2].group.voters
         )
 
     def unresponsive(self, group: Group, now: float) -> list[bytes]:
@@ -163,7 +177,7 @@ class Consensus:
     def _add_groups(self, entries: list[LogEntry]) -> None:
         for entry in entries:
             if entry.kind == VOTERS:
-                self._groups.append((entry.index, self._group_of(entry)))
+                self._groups.append(_Configuration(entry.index, self._group_of(entry)))
 
     def _follow_group(self, now: float) -> None:
         """Have a follower for each member but this one."""
@@ -340,8 +354,9 @@ class Consensus:
             self._pause_s = HURRY_S
             self._obey(sender, kind, fields, now)
         elif kind == GIVEN:
-            if self.role == ("trial" if fields[0] else "candidate"):
-                self._given[sender] = fields[1]
+            is_trial, is_given = fields
+            if self.role == ("trial" if is_trial else "candidate"):
+                self._given[sender] = is_given
                 self._count_votes(now)
         elif self.role == "leader" and sender in self.followers:
             self._take_answer(sender, kind, fields, now)
@@ -370,7 +385,10 @@ class Consensus:
     ) -> None:
         round_, rows = rest
         log = self._entries
-        new = [LogEntry(at, row[2], row[0], row[1]) for at, row in enumerate(rows, before + 1)]
+        new = [
+            LogEntry(at, body, entry_term, kind)
+            for at, (entry_term, kind, body) in enumerate(rows, before + 1)
+        ]
         if before < self.committed and self.is_founded:
             # All that is committed is the same everywhere.
             new = new[self.committed - before :]
@@ -406,7 +424,7 @@ class Consensus:
         assert index > self.committed, "a committed entry would be replaced"
         self._entries.cut(index)
         self._saved = min(self._saved, index - 1)
-        while self._groups[-1][0] >= index:
+        while self._groups[-1].log_index >= index:
             self._groups.pop()
 
     def copied(self, voter: bytes) -> None:
@@ -419,7 +437,7 @@ class Consensus:
         """The tables of the leader have taken the place of these, and of all entries."""
         self.committed = self._saved = self._entries.last
         self.is_founded = True
-        self._groups = [(self.committed, group)]
+        self._groups = [_Configuration(self.committed, group)]
 
     # -- leading ---------------------------------------------------------------------------------
 
@@ -448,7 +466,7 @@ class Consensus:
         entry = LogEntry(self._entries.last + 1, body, self.term, kind)
         self._entries.append([entry])
         if kind != ENTRY:
-            assert self._groups[-1][0] <= self.committed, "two changes of the group at once"
+            assert self._groups[-1].log_index <= self.committed, "two changes of the group at once"
             self._add_groups([entry])
             self._follow_group(now)
         return entry.index
@@ -474,11 +492,11 @@ class Consensus:
             now if voter == self.me else self.followers[voter].heard_at
             for voter in self.group.voters
         ]
-        is_out = self.me not in self.group.voters and self._groups[-1][0] <= self.committed
+        is_out = self.me not in self.group.voters and self._groups[-1].log_index <= self.committed
         if is_out or majority_value(heard) < now - 2 * SILENT_S:
             self._follow(b"", now)
             return
-        if self._heir is not None and now >= self._heir[1]:
+        if self._heir is not None and now >= self._heir.deadline:
             self._heir = None
         self._beat(now)
 
@@ -515,7 +533,8 @@ class Consensus:
         follower = self.followers[sender]
         follower.heard_at, follower.is_disconnected = now, False
         if kind == HEARD:
-            follower.round = max(follower.round, fields[0])
+            (round_,) = fields
+            follower.round = max(follower.round, round_)
         elif kind == APPENDED:
             is_done, has, round_ = fields
             follower.round = max(follower.round, round_)
@@ -535,8 +554,9 @@ class Consensus:
         index = int(majority_value(has))
         if index > self.committed and self._entries.term_at(index) == self.term:
             self.committed = index
-        if self._heir is not None and self.followers[self._heir[0]].has == self._entries.last:
-            self._say(self._heir[0], LEAD)
+        transfer = self._heir
+        if transfer is not None and self.followers[transfer.transferee].has == self._entries.last:
+            self._say(transfer.transferee, LEAD)
 
     def resign(self, now: float) -> None:
         """Let another one lead: this one can't write."""
@@ -547,7 +567,7 @@ class Consensus:
 
     def hand_over(self, voter: bytes, now: float) -> None:
         """Have another voter lead as soon as it has all entries; nothing is proposed meanwhile."""
-        self._heir = voter, now + 2 * SILENT_S
+        self._heir = _LeadershipTransfer(voter, now + 2 * SILENT_S)
         self._advance()
 
     @property

@@ -215,7 +215,7 @@ class Accounts(ResourceSet):
 
     def _drawn_by(self, holders: Collection[Grant], key: tuple[bytes, int]) -> list[Grant]:
         drawn = (self._drawn.get(each.number) for each in holders)
-        return [each[1] for each in drawn if each is not None and each[0] == key]
+        return [inner for bundle, inner in filter(None, drawn) if bundle == key]
 
     def release(self, grant: Grant) -> None:
         """Give back what the grant holds; of lent CPUs, nothing. Once only."""
@@ -223,7 +223,8 @@ class Accounts(ResourceSet):
         if drawn is None:
             super().release(grant)
         else:
-            self._open[drawn[0]].account.release(drawn[1])
+            key, inner = drawn
+            self._open[key].account.release(inner)
 
     @property
     def lent_count(self) -> int:
@@ -236,7 +237,8 @@ class Accounts(ResourceSet):
         if drawn is None:
             super().lend(grant)
         else:
-            self._open[drawn[0]].account.lend(drawn[1])
+            key, inner = drawn
+            self._open[key].account.lend(inner)
 
     def reclaim(self, grant: Grant) -> None:
         """Take lent CPUs back at once, for a worker that goes on without asking."""
@@ -244,7 +246,8 @@ class Accounts(ResourceSet):
         if drawn is None:
             super().reclaim(grant)
         else:
-            self._open[drawn[0]].account.reclaim(drawn[1])
+            key, inner = drawn
+            self._open[key].account.reclaim(inner)
 
     def check(self) -> None:
         """Raise InternalError unless every unit, of bundles too, is free or held exactly once."""

@@ -223,7 +223,8 @@ class Stragglers:
         self._all_s += busy_s
 
         def is_done(task: Task) -> bool:
-            return task[:2] == (task_class.client, first) and low <= task[2] < high
+            client, batch_first, item = task
+            return client == task_class.client and batch_first == first and low <= item < high
 
         superseded = worker.superseded
         if superseded is not None and is_done(superseded.task):

@@ -307,8 +307,9 @@ Task = tuple[bytes, int, int]
 def without(ranges: Iterable[Range], task: Task) -> list[Range]:
     """Return ranges less one task."""
     left: list[Range] = []
+    _client, _first, item = task
     for work in ranges:
-        left += work.without([task[2]]) if work.holds(*task) else [work]
+        left += work.without([item]) if work.holds(*task) else [work]
     return left
 
 
@@ -402,10 +403,12 @@ class WorkerState:
     def has_ended(self, work: Range, low: int, high: int) -> None:
         """It has run these items of a range, and has sent what came of them."""
         ended, client = self.ended, work.task_class.client
-        if ended and ended[-1][3] == low and ended[-1][:2] == [client, work.first]:
-            ended[-1][3] = high
-        else:
-            ended.append([client, work.first, low, high])
+        if ended:
+            last_client, last_first, last_low, last_high = ended[-1]
+            if last_high == low and last_first == work.first and last_client == client:
+                ended[-1] = [client, last_first, last_low, high]
+                return
+        ended.append([client, work.first, low, high])
 
     def gets_alone(self, work: Range) -> bool:
         """Whether tasks of a range are handed to this worker one at a time."""

@@ -370,7 +370,7 @@ def _not_one(text: str, rows: list[list[str]]) -> errors.UserError:
             f"nothing that is there begins with {text!r}, and no living actor has that name: give"
             " the whole id (ref.hex()), or PROCESS:NUMBER"
         )
-    shown = "\n".join(f"  {row[0]}  {row[1]} {row[2]}" for row in rows[:FOUND_MAX])
+    shown = "\n".join(f"  {hex_id}  {kind} {name}" for hex_id, kind, name in rows[:FOUND_MAX])
     more = "\n  …" if len(rows) > FOUND_MAX else ""
     return errors.UserError(f"{text!r} may be any of these: give more of it\n{shown}{more}")
 

@@ -76,10 +76,11 @@ def ask(gcs: GcsConnection, of: str, done: Done) -> None:
         if error is not None:
             done([], error)
             return
-        rows.extend(map(row_of, page[0]))
-        if page[1] is None or len(rows) >= ROWS_MAX:
+        records, cursor = page
+        rows.extend(map(row_of, records))
+        if cursor is None or len(rows) >= ROWS_MAX:
             done(rows, None)
         else:
-            read(page[1])
+            read(cursor)
 
     read(b"")

@@ -107,7 +107,8 @@ def _without_arguments(record: bytes) -> list[Any] | None:
     if kind in ("tasks", "took"):
         row, kept = rest
         refs = kept if kind == "took" else references_in_row(row, kept)
-        return ["tasks", client, row[0], row[1], row[2], refs]
+        class_number, first, count, *_ = row
+        return ["tasks", client, class_number, first, count, refs]
     return [kind, client, *rest]
 
 

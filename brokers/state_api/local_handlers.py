@@ -177,10 +177,11 @@ def _log(node: Parts, arguments: dict[str, Any], done: Done) -> None:
 
 
 def _part(file: Any, inode: int, size: int, lines: int, after: Any) -> tuple[bytes, int]:
-    if _is_place(after) and after[0] == inode and after[1] <= size:
-        file.seek(after[1])
+    last_inode, offset = after if _is_place(after) else (None, 0)
+    if last_inode == inode and offset <= size:
+        file.seek(offset)
         text: bytes = file.read(_LOG_BYTES_MAX)
-        return text, after[1] + len(text)
+        return text, offset + len(text)
     begin = max(0, size - _LOG_BYTES_MAX)
     file.seek(begin)
     kept = file.read(size - begin).splitlines(keepends=True)

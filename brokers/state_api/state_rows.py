@@ -130,11 +130,13 @@ def count(node: Parts, wanted: Wanted, said: Said) -> Steps[list[list[Any]]]:
             many = block.count - len(block.without) if block.client else block.row.get("count", 1)
             if many:
                 group = tuple(str(block.row[column]) for column in columns)
-                row = found.setdefault(group, [list(group), 0, None, ""])
-                row[1] += many
+                _key, total, oldest_ms, oldest_id = found.get(group) or (None, 0, None, "")
                 since = block.row.get("since_ms")
-                if not row[3] or (since is not None and (row[2] is None or since < row[2])):
-                    row[2], row[3] = since, _id_of(block)
+                if not oldest_id or (
+                    since is not None and (oldest_ms is None or since < oldest_ms)
+                ):
+                    oldest_ms, oldest_id = since, _id_of(block)
+                found[group] = [list(group), total + many, oldest_ms, oldest_id]
     return list(found.values())
 
 

@@ -44,7 +44,8 @@ class Metrics:
                 self._series[key] = Series(row, process, now)
             else:
                 if kind != GAUGE:
-                    row[5] = [old + new for old, new in zip(known.row[5], values, strict=True)]
+                    *_, totals = known.row
+                    values[:] = [old + new for old, new in zip(totals, values, strict=True)]
                 known.row, known.process, known.at = row, process, now
 
     def process_died(self, process: bytes) -> None:

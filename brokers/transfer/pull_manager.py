@@ -386,7 +386,7 @@ class Pulls:
                     continue
                 turns.move_to_end(number)
                 del pull.todo[chunk]
-                nbytes = chunk_span(pull.nbytes, chunk)[1]
+                _offset, nbytes = chunk_span(pull.nbytes, chunk)
                 link.asked[chunk] = nbytes
                 source.in_flight_bytes += nbytes
                 return pull

@@ -19,6 +19,15 @@ TABLES = {
     *("zray/api.py", "zray/errors.py", "zray/protocol/messages.py", "zray/protocol/outcome.py"),
     "zray/cli/commands.py",
 }
+# These modules decode bytes, a regex match, a line of /proc or a command line by position.
+DECODERS = (
+    *("brokers/gcs/wire.py", "brokers/state_api/usage.py", "brokers/storage/salvage.py"),
+    *("zray/protocol/frames.py", "zray/protocol/transfer_messages.py"),
+    *("zray/net/direct_channel.py", "zray/dashboard/auth.py"),
+    *("zray/host/requirements.py", "zray/launch/config.py"),
+)
+# Temporary exemptions: these paths still read records by position. Do not add to this list.
+NOT_YET_NAMED = ("actors/replay/", "zray/client/")
 UNFINISHED = re.compile(r"\b(?:TO" r"DO|FIX" r"ME|X" r"XX|HA" r"CK)\b|NotImpl" r"ementedError\b")
 PLACES = re.compile(r"/wo" r"rk/|/ro" r"ot/|/ho" r"me/\w")
 
@@ -98,6 +107,21 @@ def test_no_module_has_more_than_12_public_names():
         ]
         if len(names) > PUBLIC_NAMES_MAX and source.name not in TABLES:
             problems.append(f"{source.name}: {len(names)} public names: {', '.join(names)}")
+    assert not problems, report(problems)
+
+
+def test_only_decoders_read_a_field_by_position():
+    problems = [
+        f"{source.name}:{node.lineno}: {ast.unparse(node)}: unpack the record or use a NamedTuple"
+        for source in python_files(*PACKAGES)
+        if source.name not in DECODERS and not source.name.startswith(NOT_YET_NAMED)
+        for node in source.nodes
+        if isinstance(node, ast.Subscript)
+        and isinstance(node.value, ast.Name | ast.Attribute)
+        and isinstance(node.slice, ast.Constant)
+        and type(node.slice.value) is int
+        and node.slice.value >= 2
+    ]
     assert not problems, report(problems)
 
 

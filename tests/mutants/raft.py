@@ -44,7 +44,7 @@ VOTERS = (
     Fault(
         "who gives its vote back leaves before that is committed",
         "brokers/raft/raft.py",
-        "self.me not in self.group.voters and self._groups[-1][0] <= self.committed",
+        "self.me not in self.group.voters and self._groups[-1].log_index <= self.committed",
         "self.me not in self.group.voters",
         _TERMS + "test_who_gives_its_own_vote_back_leads_until_that_is_committed",
     ),
@@ -58,15 +58,15 @@ VOTERS = (
     Fault(
         "an answer to an earlier question counts for the last one",
         "brokers/raft/raft.py",
-        "            follower.round = max(follower.round, fields[0])\n",
-        "            follower.round = self.round\n",
+        "(round_,) = fields\n",
+        "round_ = self.round\n",
         _CONSENSUS + "test_a_round_is_answered_by_a_majority_that_has_heard_of_it",
     ),
     Fault(
         "an heir leads before it has all",
         "brokers/raft/raft.py",
-        "self._heir is not None and self.followers[self._heir[0]].has == self._entries.last:",
-        "self._heir is not None:",
+        "transfer is not None and self.followers[transfer.transferee].has == self._entries.last:",
+        "transfer is not None:",
         _CONSENSUS + "test_a_leader_hands_over_when_its_heir_has_all",
     ),
     Fault(
@@ -108,7 +108,7 @@ VOTERS = (
     Fault(
         "a node that was silent dies although it is heard again",
         "brokers/gcs/leader.py",
-        "        return self._deadlines.get(command.fields[0], now) > now\n",
+        "        return cause == _SILENT and self._deadlines.get(node_id, now) > now\n",
         "        return False\n",
         "tests/brokers/gcs/test_leader_nodes.py::"
         "test_a_node_that_was_silent_while_the_disk_was_full_lives_on_if_it_is_heard_again",

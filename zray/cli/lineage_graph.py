@@ -63,15 +63,17 @@ class Notes:
         """Take in rows as brokers/state_api/lineage_rows.py gives them."""
         for kind, client, *rest in rows:
             if kind == "class":
-                self.names[client, rest[0]] = rest[1]
+                task_class, name = rest
+                self.names[client, task_class] = name
             elif kind == "tasks":
                 task_class, first, count, refs = rest
                 self.dropped += refs is None
                 row = (first, count, task_class, {item: ids for item, ids in refs or ()})
                 self.batches.setdefault(client, []).append(row)
             else:
-                self.dropped += rest[1]
-                self._read_origins(client, rest[0])
+                packed, dropped = rest
+                self.dropped += dropped
+                self._read_origins(client, packed)
 
     def _read_origins(self, client: bytes, packed: bytes) -> None:
         """Take in notes as the client has packed them (zray/client/lineage_reporter.py)."""
@@ -94,8 +96,10 @@ class Notes:
         """Return the batch that a task is in, or None."""
         batches = self.batches.get(client, [])
         at = bisect_right(batches, number, key=lambda batch: batch[0])
-        found = batches[at - 1] if at else None
-        return found if found is not None and number < found[0] + found[1] else None
+        if not at:
+            return None
+        first, count, _task_class, _refs = batch = batches[at - 1]
+        return batch if number < first + count else None
 
 
 class Lineage:

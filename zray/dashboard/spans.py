@@ -15,6 +15,8 @@ KEPT_S = 125.0
 SPANS_MAX = 8000
 
 Span = list[Any]
+_STARTED_AT, _DURATION_S = 2, 3
+"""Positions in a span, which the page receives as a JSON array."""
 
 
 class Spans:
@@ -38,13 +40,13 @@ class Spans:
             for row in rows
             if row["kind"] in ("task_executed", "call_executed") and _is_whole(row["fields"])
         ]
-        new.sort(key=lambda span: span[2])
+        new.sort(key=lambda span: span[_STARTED_AT])
         self.kept.extend(new)
         return new
 
     def forget(self, now: float) -> None:
         """Drop what has ended too long ago to be shown."""
-        while self.kept and self.kept[0][2] + self.kept[0][3] < now - KEPT_S:
+        while self.kept and self.kept[0][_STARTED_AT] + self.kept[0][_DURATION_S] < now - KEPT_S:
             self.kept.popleft()
 
 

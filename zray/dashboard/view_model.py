@@ -96,7 +96,7 @@ class Picture:
         rows: list[Section] = []
         for group in waiting:
             if group["name"] in self._whys and len(rows) < WAITING_MAX:
-                steps = self._whys[group["name"]][1]
+                _at, steps = self._whys[group["name"]]
                 shown = [
                     {
                         "depth": step["depth"],
@@ -174,7 +174,8 @@ class Picture:
         """Return how many errors there were in the last minute, as far as rounds have seen."""
         first_at, _ran, before = self._sums[0]
         if now - first_at >= _LATELY_S * 0.9:
-            return max(0, self._sums[-1][2] - before)
+            _at, _ran, failed = self._sums[-1]
+            return max(0, failed - before)
         # Nobody had looked a minute ago: a kind that is older than that counts from then on.
         return sum(row["count"] for row in errors if now - row["last_time_ms"] / 1000 < _LATELY_S)
 

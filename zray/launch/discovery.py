@@ -162,7 +162,7 @@ def _places(address: str) -> set[tuple[str, int]]:
         found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
     except OSError:
         return set()
-    return {(str(each[4][0]), int(port)) for each in found}
+    return {(str(address[0]), int(port)) for *_, address in found}
 
 
 # -- a node of the driver's own --------------------------------------------------------------------

@@ -528,11 +528,14 @@ class ZapHandler:
 
     def _answer(self, request: list[bytes]) -> list[bytes]:
         number = request[1] if len(request) > 1 else b""
-        if len(request) != 7 or request[0] != b"1.0" or request[2] != ZAP_DOMAIN:
+        if len(request) != 7:
             return self._refuse(number, "malformed")
-        if request[5] != b"CURVE" or len(request[6]) != 32:
+        version, _request_id, domain, _address, _routing_id, mechanism, client_key = request
+        if version != b"1.0" or domain != ZAP_DOMAIN:
+            return self._refuse(number, "malformed")
+        if mechanism != b"CURVE" or len(client_key) != 32:
             return self._refuse(number, "mechanism")
-        public = z85.encode(request[6])
+        public = z85.encode(client_key)
         try:
             self._keys.reload()
         except SecurityError:

@@ -58,18 +58,19 @@ def home_of_job(job: str) -> NodeId:
 
 def borrow_speaks(fields: Sequence[Any], sender: Homes, _receiver: Homes) -> bool:
     """A worker of another job has that one's modules and memory."""
-    return all(home_of_job(value) in sender for name, value in fields[3] if name == JOB_VARIABLE)
+    _request, _placement, _resources, environment, _for_actor, _patient, _was_lost = fields
+    return all(home_of_job(value) in sender for name, value in environment if name == JOB_VARIABLE)
 
 
 def lent_speaks(fields: Sequence[Any], sender: Homes, _receiver: Homes) -> bool:
     """Its own worker, and its own load."""
-    worker, load = fields[1], fields[4]
+    _request, worker, _pid, _gpus, load = fields
     return (worker is None or node_of(worker) in sender) and (load is None or load[0] in sender)
 
 
 def code_speaks(fields: Sequence[Any], sender: Homes, _receiver: Homes) -> bool:
     """Where a job imports from is its home's word."""
-    job = fields[2]
+    _function, _code, job = fields
     return job is None or home_of_job(job["job"]) in sender
 
 

@@ -63,6 +63,11 @@ def other_version(header: bytes) -> tuple[int, int, dict[str, Any]] | None:
     return version, kind, details
 
 
+def packed_kind(header: bytes) -> int | None:
+    """Return the byte that holds a kind below 128, also of a header that unpack() rejects."""
+    return header[2] if len(header) > 2 else None
+
+
 def unpack(header: bytes) -> list[Any]:
     """Return [version, kind, payload_count, *fields] of a well-formed header.
 

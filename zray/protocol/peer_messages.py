@@ -14,12 +14,13 @@ Spec    docs/explanation/threat-model.md, "What members say" and "Roles".
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from zray.protocol import messages
 
 from .authorization import (
+    Homes,
     all_of_receiver,
     borrow_speaks,
     code_speaks,
@@ -93,6 +94,30 @@ def _row(
     """Add a row, and return its number."""
     _rows.append(LinkMessage(kind, name, senders, fields, text, **more))
     return kind
+
+
+def _adopt_speaks(fields: Sequence[Any], sender: Homes, receiver: Homes) -> bool:
+    """The sender has taken over the dead node, and the workers belong to the receiver."""
+    home, workers = fields
+    return home in sender and all(node_of(worker) in receiver for worker in workers)
+
+
+def _actor_asked_speaks(fields: Sequence[Any], _sender: Homes, receiver: Homes) -> bool:
+    """The actor belongs to the receiver."""
+    _question, actor = fields
+    return node_of(actor) in receiver
+
+
+def _code_wanted_speaks(fields: Sequence[Any], _sender: Homes, receiver: Homes) -> bool:
+    """The job belongs to the receiver."""
+    _function, job = fields
+    return home_of_job(job) in receiver
+
+
+def _client_holdings_speak(fields: Sequence[Any], _sender: Homes, _receiver: Homes) -> bool:
+    """A client reports only its references: only a node may report a value."""
+    _homes, rows, _is_last = fields
+    return all(nbytes == -1 and result is None for _object, _is_held, nbytes, result in rows)
 
 
 LINK_HELLO = _row(
@@ -275,7 +300,7 @@ ADOPT = _row(
     {"home": is_node, "workers": list_of(is_process)},
     "We have the books of this dead node: the actors in these workers of yours go on under us, and"
     " what else it had borrowed ends.",
-    speaks=lambda said, own, your: said[0] in own and all(node_of(one) in your for one in said[1]),
+    speaks=_adopt_speaks,
     fenced=False,
 )
 JOURNAL_PART = _row(
@@ -344,7 +369,7 @@ ACTOR_ASKED = _row(
     _ALL,
     {"question": is_count, "actor": is_object},
     "Does this actor of yours live? Answered by ACTOR_SAID when no end of it is under way.",
-    speaks=lambda fields, _sender, receiver: node_of(fields[1]) in receiver,
+    speaks=_actor_asked_speaks,
 )
 ACTOR_SAID = _row(
     158,
@@ -412,9 +437,7 @@ HOLDINGS = _row(
     "Of the objects of these dead nodes, each [object, whether we hold it, length of the value"
     " that we keep for you or -1, or a small outcome]. is_last: that is all.",
     speaks=holdings_speak,
-    speaks_as_client=lambda fields, _sender, _receiver: (  # Values are the word of nodes.
-        all(nbytes == -1 and found is None for _object, _is_held, nbytes, found in fields[1])
-    ),
+    speaks_as_client=_client_holdings_speak,
     fenced=False,
 )
 INHERITED = _row(
@@ -524,7 +547,7 @@ CODE_WANTED = _row(
     _USERS,
     {"function": is_function, "job": is_job},
     "A worker of ours is to run this.",
-    speaks=lambda fields, _sender, receiver: home_of_job(fields[1]) in receiver,
+    speaks=_code_wanted_speaks,
     fenced=False,
 )
 CODE = _row(

@@ -85,26 +85,24 @@ def is_report(row: Any) -> bool:
 
     That is the items of it that failed, and what a long one has used: see _is_used().
     """
+    if type(row) is not list or not 5 <= len(row) <= 7:
+        return False
+    client, first, low, high, busy_us, *optional = row
     return (
-        type(row) is list
-        and 5 <= len(row) <= 7
-        and is_process(row[0])
-        and all(map(is_count, row[1:5]))
-        and row[2] < row[3] <= _BATCH_TASKS_MAX
-        and (len(row) == 5 or _are_failed_items(row[5], row[2], row[3]))
-        and (len(row) < 7 or _is_used(row[6]))
+        is_process(client)
+        and all(map(is_count, (first, low, high, busy_us)))
+        and low < high <= _BATCH_TASKS_MAX
+        and (not optional or _are_failed_items(optional[0], low, high))
+        and (len(optional) < 2 or _is_used(optional[1]))
     )
 
 
 def _is_used(row: Any) -> bool:
     """[microseconds it took, those of CPUs or -1 where nobody knows, bytes of memory at most]."""
-    return (
-        type(row) is list
-        and len(row) == 3
-        and is_count(row[0])
-        and (row[1] == -1 or is_count(row[1]))
-        and is_count(row[2])
-    )
+    if type(row) is not list or len(row) != 3:
+        return False
+    wall_us, cpu_us, peak_bytes = row
+    return is_count(wall_us) and (cpu_us == -1 or is_count(cpu_us)) and is_count(peak_bytes)
 
 
 def _are_failed_items(items: Any, low: int, high: int) -> bool:
@@ -122,12 +120,10 @@ def is_taken_back(row: Any) -> bool:
 
 def is_range(row: Any) -> bool:
     """[first, low, high] of a RECONCILE."""
-    return (
-        type(row) is list
-        and len(row) == 3
-        and all(map(is_count, row))
-        and row[1] < row[2] <= _BATCH_TASKS_MAX
-    )
+    if type(row) is not list or len(row) != 3:
+        return False
+    _first, low, high = row
+    return all(map(is_count, row)) and low < high <= _BATCH_TASKS_MAX
 
 
 def is_events(value: Any) -> bool:
@@ -157,14 +153,15 @@ def is_tally(value: Any) -> bool:
     [function, type, place, message, traceback, how often, when first]. A fifth entry may follow:
     what long tasks and actors have used, [name, whether it is a class, *used] each.
     """
+    if type(value) is not list or len(value) not in (4, 5):
+        return False
+    runs, functions, errors, errors_dropped, *usage = value
     return (
-        type(value) is list
-        and len(value) in (4, 5)
-        and is_count(value[0])
-        and _is_list(value[1], _is_sums, FUNCTIONS_COUNTED_MAX + 2)
-        and _is_list(value[2], _is_error, ERROR_KINDS_MAX)
-        and is_count(value[3])
-        and (len(value) == 4 or _is_list(value[4], _is_used_by, USES_TOLD_MAX))
+        is_count(runs)
+        and _is_list(functions, _is_sums, FUNCTIONS_COUNTED_MAX + 2)
+        and _is_list(errors, _is_error, ERROR_KINDS_MAX)
+        and is_count(errors_dropped)
+        and (not usage or _is_list(usage[0], _is_used_by, USES_TOLD_MAX))
     )
 
 
@@ -273,12 +270,13 @@ def _is_selector(value: Any) -> bool:
 
 
 def _is_place_in_group(value: Any) -> bool:
+    if type(value) is not list or len(value) != 3:
+        return False
+    group_id, bundle_index, capture_child_tasks = value
     return (
-        type(value) is list
-        and len(value) == 3
-        and type(value[0]) is bytes
-        and len(value[0]) == GROUP_ID_BYTES
-        and type(value[1]) is int
-        and -1 <= value[1] < BUNDLES_MAX
-        and type(value[2]) is bool
+        type(group_id) is bytes
+        and len(group_id) == GROUP_ID_BYTES
+        and type(bundle_index) is int
+        and -1 <= bundle_index < BUNDLES_MAX
+        and type(capture_child_tasks) is bool
     )

@@ -221,8 +221,9 @@ def take_snapshot(root: type[Any]) -> tuple[Snapshot, list[Any]]:
             if any(base in snapshot.classes for base in cls.__bases__):
                 raise NotCacheableError  # Creating the members needs the methods of the base.
             snapshot.add(tuple(member.value for member in cls))
-        snapshot.add_attributes(reduced[2][0])
-        states.append(reduced[2])
+        _make, _arguments, state, *_ = reduced
+        snapshot.add_attributes(state[0])
+        states.append(state)
     return snapshot, states
 
 
@@ -269,7 +270,7 @@ class _Loaded:
                 snapshot.add_attributes(state[0])
         except NotCacheableError:
             self.is_reusable = False  # A name resolves differently here.
-        self.definition = Definition(digest, data, snapshot, [pair[1] for pair in self.pairs])
+        self.definition = Definition(digest, data, snapshot, [state for _cls, state in self.pairs])
         self.is_local = class_state.is_local(snapshot.classes[0])
 
     def count_references(self) -> list[int]:

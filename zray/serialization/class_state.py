@@ -57,10 +57,12 @@ def amend_reduction(cls: type[Any], reduced: Any, *, persistent: bool) -> Any:
     if type(reduced) is not tuple or len(reduced) < REDUCTION_LEN:
         return reduced  # The class is pickled by reference.
     make, arguments, (attributes, slots), items, pairs, setter = reduced
-    if arguments[0] is type(cls) and NamedTuple not in arguments[2] and "__slots__" in vars(cls):
+    if arguments[0] is type(cls) and "__slots__" in vars(cls):
         # cloudpickle's skeleton has no slots. Its instances would return with a __dict__, for
         # which the original class has no place.
-        arguments[3]["__slots__"] = vars(cls)["__slots__"]
+        _metaclass, _name, bases, namespace, *_ = arguments
+        if NamedTuple not in bases:
+            namespace["__slots__"] = vars(cls)["__slots__"]
     if vars(cls).get("__annotate_func__") is not None:
         # cloudpickle drops the deferred annotations of Python 3.14.
         attributes["__annotations_cache__"] = annotations_of(cls)

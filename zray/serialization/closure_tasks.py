@@ -76,9 +76,11 @@ def _leading_arguments(function: FunctionType) -> tuple[Any, ...] | None:
         if succeeds(partial(dump_sending, function)):
             raise  # A signal handler has raised it.
         return None  # The export either succeeds with cloudpickle or reports the cause.
-    if sent is None or sent[1] or sent[2] or len(sent[0]) > _PICKLE_BYTES_MAX:
+    if sent is None:
         return None
-    data = sent[0]
+    data, buffers, refs = sent
+    if buffers or refs or len(data) > _PICKLE_BYTES_MAX:
+        return None
     return (_LoadedFirst(data) if class_cache.may_load_class(data) else data,)
 
 

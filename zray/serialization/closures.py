@@ -72,9 +72,9 @@ def reduce_function(function: FunctionType, namespace: dict[str, Any]) -> tuple[
 
 def _template(function: FunctionType, modules: dict[str, ModuleType]) -> tuple[bytes, bytes]:
     """Return the digest and the pickle of the immutable part of a function."""
-    code, source = function.__code__, function.__globals__
-    labels = function.__name__, function.__qualname__, function.__module__, function.__doc__
-    if labels[3] is not None and type(labels[3]) is not str:
+    code, source, doc = function.__code__, function.__globals__, function.__doc__
+    labels = function.__name__, function.__qualname__, function.__module__, doc
+    if doc is not None and type(doc) is not str:
         raise NotCacheableError
     key = labels, source.get("__name__"), source.get("__file__"), *modules.items()
     variants = _sent.get(id(code), (code, {}))[1]

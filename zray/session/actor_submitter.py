@@ -42,6 +42,8 @@ _ARGUMENTS = 4  # Of a CALL row: actor, number, method, returns, arguments.
 _WITH_OBJECTS = bytes([outcome.RECORD])
 NOTHING_LOST = -1
 """In place of the last call that had begun: the next life knows what came of each."""
+_CALL_NUMBER = 1
+"""The position of the number in a row of CALL: [actor, number, method, returns, arguments]."""
 _ROW_FIELDS = 5
 """Of a call as it leaves. A late one has another: the lowest number that may still come."""
 
@@ -143,7 +145,7 @@ class ActorCalls:
     @staticmethod
     def _is_outgoing(route: ActorRoute, number: int) -> bool:
         """Whether it is the last that is to be sent: whoever let it go was cut off."""
-        return bool(route.outgoing) and route.outgoing[-1][1] == number
+        return bool(route.outgoing) and route.outgoing[-1][_CALL_NUMBER] == number
 
     def disown(self, route: ActorRoute, number: int) -> None:
         """Whoever makes this call was cut off, and has no reference: forget what is half done."""
@@ -176,7 +178,7 @@ class ActorCalls:
         if self.held_behind(route, call) is not None:
             self.argument_failed(route, number, found)
             return True
-        left = [row for row in route.outgoing if row[1] != number]
+        left = [row for row in route.outgoing if row[_CALL_NUMBER] != number]
         if len(left) == len(route.outgoing):
             return False
         route.outgoing = left
@@ -322,7 +324,7 @@ class ActorCalls:
 
     def _not_again(self, route: ActorRoute, number: int) -> None:
         """The reply to a call that was to be sent again has come after all."""
-        route.outgoing = [row for row in route.outgoing if row[1] != number]
+        route.outgoing = [row for row in route.outgoing if row[_CALL_NUMBER] != number]
         self._look_for_place(route)
 
     def state_changed(
@@ -428,7 +430,7 @@ class ActorCalls:
     @staticmethod
     def _sent(route: ActorRoute) -> list[ActorCall]:
         """Return the calls that have left and have no outcome."""
-        unsent = {row[1] for row in route.outgoing}
+        unsent = {row[_CALL_NUMBER] for row in route.outgoing}
         unsent.update(call.number for line in route.unready.values() for call in line)
         return [
             call
@@ -471,7 +473,7 @@ class ActorCalls:
         self.placeless.clear()
         for route in routes.values():
             self.by_number.update(dict.fromkeys(route.pending, route))
-            route.outgoing = [row for row in route.outgoing if row[1] in route.pending]
+            route.outgoing = [row for row in route.outgoing if row[_CALL_NUMBER] in route.pending]
             route.pending_bytes = sum(len(call.arguments or b"") for call in route.pending.values())
             self._let_all_go(route)
             if route.state == DEAD:
@@ -500,8 +502,8 @@ class ActorCalls:
         routes = {id(route): route for route in (*self.routes.values(), *self.by_number.values())}
         for route in routes.values():
             actor = route.actor
-            numbers = [row[1] for row in route.outgoing]
-            unmarked = [row[1] for row in route.outgoing if len(row) == _ROW_FIELDS]
+            numbers = [row[_CALL_NUMBER] for row in route.outgoing]
+            unmarked = [row[_CALL_NUMBER] for row in route.outgoing if len(row) == _ROW_FIELDS]
             assert unmarked == sorted(unmarked), "calls would leave in another order than made"
             assert set(numbers) <= route.pending.keys(), "a call that is over would be sent"
             assert list(route.pending) == sorted(route.pending)

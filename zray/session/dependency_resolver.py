@@ -316,7 +316,8 @@ class DependencyResolver:
             del self.soft[number]
             self._next_pause = 0
         oldest = next(iter(self.soft), 0)
-        ticks = self._oldest[1] + 1 if oldest == self._oldest[0] else 1
+        previous, ticks = self._oldest
+        ticks = ticks + 1 if oldest == previous else 1
         self._oldest = oldest, ticks
         if not oldest or ticks < _SOFT_TICKS:
             return
