@@ -32,8 +32,9 @@ LINGER_S = RESULT_LINGER_US / 1e6
 class Journaled(Protocol):
     """An actor with a journal, as its worker's calls to others see it."""
 
-    refusal: str
-    """Why calls that have ended run again in the next life; "": they do not."""
+    @property
+    def refusal(self) -> str:
+        """Why calls that have ended run again in the next life; "": they do not."""
 
     @property
     def maker(self) -> bytes:

@@ -162,8 +162,9 @@ class ActorRunner:
             early = self.lives.begin(instance)
             # Ahead of what came later, before another thread can take that.
             workplace.queue.items.extendleft(reversed(early or ()))
-            if early is not None and instance.recovery is not None and instance.recovery.cut_off:
-                workplace.queue.items.appendleft(instance.recovery.cut_off)
+            interrupted = instance.recovery and instance.recovery.log.interrupted
+            if early is not None and interrupted:
+                workplace.queue.items.appendleft(interrupted)
         end = self._unborn.pop((start.actor, start.incarnation), None)
         if end is not None:
             workplace.queue.items.append(end)  # Behind the calls that it came behind.
@@ -306,8 +307,8 @@ class ActorRunner:
         if instance.recovery is not None:
             current_task.main = instance.running
             try:
-                instance.recovery.run(call, self.stretch)
-                if instance.recovery.written:
+                instance.recovery.executor.run(call, self.stretch)
+                if instance.recovery.log.pending:
                     self._run_on(instance, call.client)
             finally:
                 current_task.main = None
@@ -367,9 +368,9 @@ class ActorRunner:
         """
         workplace, cancelled = self.workplace, self.calls.cancelled
         items = workplace.queue.items
-        written: deque[ActorCall] = instance.recovery.written
+        written: deque[ActorCall] = instance.recovery.log.pending
         last, far, stretch = instance.last, self._far.get(client), self.stretch
-        run, until = instance.recovery.run, workplace.may_wait_until()
+        run, until = instance.recovery.executor.run, workplace.may_wait_until()
         while written and _now() < until and workplace.exiting is None:
             call = written[0]
             if call.client != client or call.number <= last[client] or items[0] is not call:
@@ -406,14 +407,14 @@ class ActorRunner:
         if not self.calls.cancelled or not self.calls.was_cancelled(call):
             return True
         if instance.recovery is not None:
-            instance.recovery.passed_over(call, cancelled=True)
+            instance.recovery.executor.skip(call, cancelled=True)
         return False
 
     def _answer_again(self, instance: Instance, call: ActorCall) -> None:
         """A duplicate: its outcome is on the way or was delivered, if no link has ended since."""
         if instance.recovery is not None:
-            instance.recovery.passed_over(call, cancelled=False)
-            if instance.recovery.answer_again(call):
+            instance.recovery.executor.skip(call, cancelled=False)
+            if instance.recovery.executor.resend(call):
                 return
         client, number, outbound = call.client, call.number, self.workplace.outbound
 
@@ -506,7 +507,7 @@ class ActorRunner:
         try:
             with self.calls.entered(instance.running):
                 if not instance.ended and self._admit(instance, call):
-                    instance.recovery.run(call, stretch)
+                    instance.recovery.executor.run(call, stretch)
         finally:
             floor.leave()
 

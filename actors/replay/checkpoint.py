@@ -35,17 +35,18 @@ class _Begin:
         return _begin, self._arguments
 
 
-_life: list[Any] = []
+_life: dict[str, Any] = {}
 """The class of the instance that is made here, and then that instance."""
 
 
 def _begin(*arguments: Any) -> Any:
-    _life[1:] = [_life[0].__new__(_life[0], *arguments)]
-    return _life[1]
+    cls = _life["class"]
+    _life["instance"] = cls.__new__(cls, *arguments)
+    return _life["instance"]
 
 
 def _itself() -> Any:
-    return _life[1]
+    return _life["instance"]
 
 
 def state_of(value: Any) -> blob.Encoded:
@@ -87,7 +88,7 @@ def state_of(value: Any) -> blob.Encoded:
 
 def instance_of(cls: type, encoded: bytes) -> Any:
     """Return an instance of a class that has in it what state_of() has said."""
-    _life[:] = [cls]
+    _life["class"] = cls
     try:
         found = blob.decode(encoded, writable=True)
     finally:

@@ -168,7 +168,7 @@ class KnownCalls:
         for found in _call_of(maker, position, entry).outcomes:
             if found[0] in IN_MEMORY:
                 is_here = found[0] == outcome.STORED
-                nbytes = outcome.stored_location(found)[1] if is_here else _FAR_BYTES
+                _offset, nbytes = outcome.stored_location(found) if is_here else (0, _FAR_BYTES)
                 self._large[maker, position] = self._large.get((maker, position), 0) + nbytes
                 self.nbytes += nbytes
 

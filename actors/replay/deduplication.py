@@ -119,7 +119,7 @@ class Repeats:
 
     def runs_again(self, method: str | bytes, found: bytes, number: int) -> None:
         """The last call has run once more: the journal may not say what came of it."""
-        mark = self._last[2]
+        _client, _number, mark = self._last
         if mark is not None and mark.maker and number > self.known.said:
             assert isinstance(method, str), "the journal has what came of all others"
             self.known.mark, self.known.method = mark, method
@@ -161,7 +161,8 @@ class Repeats:
 
     def begins(self) -> None:
         """The call that has come last begins."""
-        if self._last[2] is not None:
+        _client, _number, mark = self._last
+        if mark is not None:
             self._objects.before_result = self._hold_early
 
     def rests(self) -> None:
@@ -173,7 +174,8 @@ class Repeats:
 
     def replied(self, found: bytes) -> None:
         """That call has this outcome, or one of several; what it refers to is still held by it."""
-        if self._last[2] is not None and found[0] == outcome.HOLDING:
+        _client, _number, mark = self._last
+        if mark is not None and found[0] == outcome.HOLDING:
             self.early += map(restore, outcome.held(found)[0])
 
     def ran(self, call: ActorCall, replies: list[Reply], number: int) -> int:
@@ -186,7 +188,7 @@ class Repeats:
 
         Returns how many references it has taken for that.
         """
-        mark = self._last[2]
+        _client, _number, mark = self._last
         if mark is None:
             return 0
         self._objects.before_result = None

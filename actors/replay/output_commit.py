@@ -106,8 +106,12 @@ class KeptElsewhere:
         """JOURNAL_KEPT (background thread)."""
         self._answered = max(self._answered, answered)
         waiting = self.waiting
-        while waiting and waiting[0][0] <= done and waiting[0][1] <= self._answered:
-            self._send(*waiting.popleft()[2])
+        while waiting:
+            call, question, reply = waiting[0]
+            if call > done or question > self._answered:
+                break
+            waiting.popleft()
+            self._send(*reply)
         self._asked = False
         with self._moved:
             self._begun = begun

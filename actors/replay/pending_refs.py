@@ -124,7 +124,7 @@ class Unfinished:
         if not rows:
             return []
         runtime, references = self._runtime, self._session.references
-        answers = dict(runtime.request(messages.HOLD, [row[0] for row in rows], True))
+        answers = dict(runtime.request(messages.HOLD, [result for result, *_ in rows], True))
         kept: list[ObjectRef[Any]] = []
         for identity, place in answers.items():
             if place is not None:

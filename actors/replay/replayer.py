@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import marshal
 import zlib
-from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -34,11 +33,13 @@ from zray.store.journal_reader import Past, PastCall
 from ..methods.call_executor import CallRunner
 from ..work_queue import ActorCall
 from .deduplication import Repeats, Reply
+from .reply_log import DEFERRED
 
 if TYPE_CHECKING:
     from ..execution_context import Workplace
     from ..methods.instance import Instance
     from ..values import Values
+    from .determinants import DeterminantLog
     from .rng_state import Chance
 
 _AGAIN = 1 << 62
@@ -48,8 +49,6 @@ WAITS = 1 << 61
 _POISON_LIVES = 3
 ATOMS = frozenset((int, float, bool, type(None)))
 """Their outcomes are small, and the same for the same value."""
-_LATER = b"\xff"
-"""In place of an outcome that is made when somebody asks for it."""
 
 Fails = Callable[[str, str], errors.ReplayError]
 
@@ -62,6 +61,8 @@ class Replay:
         found: what its journal says.
         journal: itself, for its cells.
         values: of the worker.
+        determinants: serves the recorded values to each replayed call.
+        chance: the actor's RNG state in a shared worker, else None.
     """
 
     def __init__(
@@ -71,6 +72,8 @@ class Replay:
         journal: Journal,
         *,
         values: Values,
+        determinants: DeterminantLog,
+        chance: Chance | None,
     ) -> None:
         self.load_arguments, self.make_error = values.load_arguments, values.make_error
         self._fails = fails
@@ -81,10 +84,8 @@ class Replay:
         self.digest = 0
         self.digests: list[int] = []
         """Of the last calls: no record has them yet."""
-        self._said: deque[Any] = deque()
+        self._determinants, self._chance = determinants, chance
         self._is_wanted = False
-        self.chance: Chance | None = None
-        """Where several actors share the worker: the streams of this one."""
         self._last_found = b""
 
     def look_for_poison(self, instance: Instance) -> None:
@@ -97,7 +98,8 @@ class Replay:
         cells[FATAL_LIVES] = cells[FATAL_LIVES] + 1 if cells[FATAL] == number else 1
         cells[FATAL] = number
         if cells[FATAL_LIVES] >= _POISON_LIVES and 0 <= number - found.first < len(found.calls):
-            what = f"{instance.class_name}.{name_of(found.calls[number - found.first].row[2])}"
+            _client, _number, method, *_rest = found.calls[number - found.first].row
+            what = f"{instance.class_name}.{name_of(method)}"
             reason = f"its call {number}, of {what}, has killed {_POISON_LIVES} lives in a row"
             raise self._fails(f"does not come back: {reason}", reason)
 
@@ -148,9 +150,9 @@ class Replay:
             elif self._is_wanted:
                 self.replies += self._repeats.replies(call, known)
             return
-        self._said = deque(past.values)
-        if self.chance is not None:
-            self.chance.forget_second()
+        self._determinants.load(past.values, record=False)
+        if self._chance is not None:
+            self._chance.forget_second()
         runner.execute(instance, call, instance.running)
         self._repeats.runs_again(call.method, self._last_found, version)
         if past.digest != self.digest:
@@ -163,10 +165,6 @@ class Replay:
                 reason,
             )
 
-    def recorded(self, ask: Callable[[], Any]) -> Any:
-        """Return what the system has said to the call that runs."""
-        return self._said.popleft() if self._said else ask()
-
     def _replied(self, client: bytes, number: int, found: bytes, special: bool) -> None:
         self._last_found = found
         if self._is_wanted:
@@ -177,7 +175,7 @@ class Replay:
         encoded = blob.encode(value)
         if encoded.nbytes > INLINE_BYTES_MAX or encoded.refs:
             self.digest = 0
-            return _LATER + (blob.to_bytes(encoded) if self._is_wanted else b"")
+            return DEFERRED + (blob.to_bytes(encoded) if self._is_wanted else b"")
         found = blob.to_bytes(encoded)
         self.digest = digest_of(value, found)
         return found
@@ -195,14 +193,6 @@ def digest_of(value: Any, found: bytes) -> int:
         return zlib.crc32(marshal.dumps(value, 0))  # A pickle also tells what in it is shared.
     except ValueError:
         return 0
-
-
-def made_now(reply: Reply, make: Callable[[Any, bytes, int], bytes]) -> Reply:
-    """Return a kept reply as one that can leave."""
-    client, number, found, _special = reply
-    if found[:1] != _LATER:
-        return reply
-    return client, number, make(blob.decode(found[1:]), client, number), True
 
 
 def _unnoted(*_what: Any, **_more: Any) -> None:

@@ -105,8 +105,9 @@ class Steps:
         dealt_with = 0
         if following is not None:
             assert following.checkpoint is not None
-            ended = following.checkpoint[0] - chapter.first + 1
-            dealt_with = following.checkpoint[0] if following.checkpoint[-1] else 0
+            completed, *_fields, is_final = following.checkpoint
+            ended = completed - chapter.first + 1
+            dealt_with = completed if is_final else 0
         for number, call in enumerate(chapter.calls[:ended], chapter.first):
             step = self._step(number, call, is_final=number == dealt_with)
             if step is not None:

@@ -15,13 +15,13 @@ import zray
 
 REPLAY = "zray.actors.replay.replayer:Replay.run"
 STEPS = [
-    ("replay", "zray.actors.replay.recovery:Recovery._write_ahead"),
+    ("replay", "zray.actors.replay.call_log:CallLog._add_queued"),
     ("replay", REPLAY),
     *(
         (recovery, step)
         for recovery in ("replay", "state")
         for step in (
-            "zray.actors.replay.recovery:Recovery._write_checkpoint",
+            "zray.actors.replay.checkpointer:Checkpointer.write",
             "zray.store.journal:Journal.append",
             "zray.store.journal:Journal.start_at",
             "zray.actors.result_batcher:Outbound._messages",
@@ -91,7 +91,7 @@ class Log:
 @pytest.mark.parametrize("passes", [3, 6, 9])
 def test_calls_behind_each_other_run_once_where_a_checkpoint_lies_between(node, tmp_path, passes):
     log = Log.options(recovery="replay", checkpoint_every=7).remote(str(tmp_path))
-    log.arm.remote("zray.actors.replay.recovery:Recovery._write_checkpoint", "after", passes)
+    log.arm.remote("zray.actors.replay.checkpointer:Checkpointer.write", "after", passes)
     assert zray.get([log.add.remote(each) for each in range(CALLS)], timeout=20) == [*range(CALLS)]
     call_until_it_dies(log, tmp_path, Log.remote(str(tmp_path)))
 

@@ -25,7 +25,7 @@ from tests.sim.values import pack, unpack, user_error
 from zray.actors import current_task
 from zray.actors.execution_context import Workplace
 from zray.actors.methods.actor_executor import ActorRunner
-from zray.actors.replay import recovery
+from zray.actors.replay import call_log, checkpointer, journaled_executor, recovery
 from zray.actors.replay.idempotent_calls import RepeatableCalls
 from zray.actors.work_queue import ActorStart
 from zray.client.core_worker import Runtime
@@ -69,8 +69,10 @@ def system(world: World) -> Iterator[None]:
     world.directory = tempfile.mkdtemp(prefix="sim-", dir=base)
     with contextlib.ExitStack() as changed:
         for owner, name, value in (
-            (recovery, "_now", lambda: world.now),
-            (recovery, "clocks", SimpleNamespace(record=lambda *_all: None)),
+            (call_log, "_now", lambda: world.now),
+            (checkpointer, "_now", lambda: world.now),
+            (journaled_executor, "_now", lambda: world.now),
+            (recovery, "recorded_clocks", SimpleNamespace(record=lambda *_all: None)),
             (recovery, "Journal", SimJournal),
             (journal, "_CUT_BYTES", CUT_BYTES),
             (journal, "_STEP_BYTES", STEP_BYTES),

@@ -5,7 +5,7 @@ What    A file in the directory of the actor's node, mapped by its worker: recor
         worker afterwards finds it kept, also where the worker is killed in the next instruction.
         start_at() says with which record a reader begins; what lies before it is cut off when it
         has grown large.
-Never   knows what a record means (actors/replay/recovery.py). Outlives its actor.
+Never   knows what a record means (actors/replay/). Outlives its actor.
 
 The first page has a magic number with the format, and cells of 8 bytes each, written in one store:
 a kill never leaves half of one. Records follow: length, kind, checksum, data.
@@ -45,7 +45,7 @@ Record = tuple[int, bytes | memoryview]
 _START, _END, _FILE = 1, 2, 8
 """Where readers begin, where they end, and a number that no other file of this journal has."""
 RUNNING, DONE, SENT, FATAL, FATAL_LIVES = 3, 4, 5, 6, 7
-"""Cells for who writes the journal: see actors/replay/recovery.py."""
+"""Cells for who writes the journal: see actors/replay/journaled_executor.py."""
 DIGESTS, DIGESTS_MAX = 64, 64
 """As many cells from there on: checksums of the last outcomes, which no record has yet."""
 

@@ -1,0 +1,99 @@
+"""Writes the calls of an actor to its journal before they run (pessimistic message logging)."""
+
+from __future__ import annotations
+
+import time
+from array import array
+from collections import deque
+from sys import modules
+from typing import Any
+
+from zray.protocol import outcome
+from zray.protocol.packing import packb, packer
+from zray.store import journal_reader
+from zray.store.journal import DIGESTS_MAX, Journal
+
+from ..work_queue import ActorCall
+from .checkpoint import NUMPY_STREAMS
+from .interactions import InteractionTracker
+from .reference_pins import ReferencePins
+from .reply_log import ReplyLog
+
+BATCH_MAX = DIGESTS_MAX
+_now = time.monotonic
+_pack = packer()
+"""Only the thread that runs calls may use this packer."""
+
+
+class CallLog:
+    """The calls since the last checkpoint. Sequence numbers continue across incarnations."""
+
+    def __init__(
+        self,
+        journal: Journal,
+        queue: deque[Any],
+        replies: ReplyLog,
+        pins: ReferencePins,
+        interactions: InteractionTracker,
+        *,
+        is_replayed: bool,
+    ) -> None:
+        self.journal, self.queue = journal, queue
+        self._replies, self._pins, self._interactions = replies, pins, interactions
+        self.is_replayed = is_replayed
+        """False with recovery="state", which counts calls but does not log them."""
+        self.running = self.completed = 0
+        """The sequence numbers of the last call that started and the last that finished."""
+        self.pending: deque[ActorCall] = deque()
+        """Logged calls that have not started."""
+        self.interrupted: ActorCall | None = None
+        """The call that was running when the previous incarnation died. It runs first."""
+        self.digests = array("I")
+        """Result checksums that go into the next record."""
+        self.started_at = _now()
+        self.busy_s, self.nbytes = 0.0, 0
+        """The run time and size of the logged calls, which estimate the cost of a replay."""
+
+    def append(self, call: ActorCall) -> None:
+        """Log a call and the calls queued after it in one record."""
+        replies = self._replies
+        if len(replies.unconfirmed) > replies.trim_at and not replies.recovered:
+            replies.trim(self.completed)
+        self.started_at = _now()
+        if self.is_replayed:
+            rows = [(call.client, call.number, call.method, call.returns, call.arguments)]
+            if call.arguments[0] == outcome.RECORD:
+                self._pins.pin_arguments(call.arguments)
+            if self.queue:
+                self._add_queued(rows)
+            data = _pack((self.completed + 1, rows, self.digests.tobytes()))
+            del self.digests[:]
+            self.nbytes += len(data)
+            self.journal.append(journal_reader.CALLS, data)
+        tracker = self._interactions  # Inlines tracker.reset().
+        count = tracker.tasks.next_number + tracker.references.restored + tracker.waits.reads
+        tracker.baseline = count + tracker.unreplayable + (NUMPY_STREAMS in modules)
+
+    def _add_queued(self, rows: list[tuple[Any, ...]]) -> None:
+        pending, queue = self.pending, self.queue
+        for position in range(min(BATCH_MAX - 1, len(queue))):
+            each = queue[position]  # Other threads only append to the queue.
+            if type(each) is not ActorCall:
+                break
+            pending.append(each)
+            rows.append((each.client, each.number, each.method, each.returns, each.arguments))
+            if each.arguments[0] == outcome.RECORD:
+                self._pins.pin_arguments(each.arguments)
+
+    def skip(self) -> None:
+        """Record that the next logged call finished without running."""
+        self.completed += 1
+        if self.is_replayed:
+            self.journal.append(journal_reader.CANCELLED, packb(self.completed))
+            self.digests.append(0)
+
+    def truncate(self) -> None:
+        """Forget the calls before a new checkpoint. Pending calls must be logged again."""
+        self.pending.clear()
+        del self.digests[:]
+        self.busy_s, self.nbytes = 0.0, 0

@@ -1,0 +1,204 @@
+"""Runs the calls of a journaled actor: log the call, execute it, commit it, then reply.
+
+No reply leaves before the journal covers its call. This module is the per-call path, so it inlines
+a few methods of the other parts.
+"""
+
+from __future__ import annotations
+
+import pickle
+import time
+from collections.abc import Callable
+from sys import modules
+from typing import Any
+from zlib import crc32
+
+from zray.store.journal import DIGESTS, DIGESTS_MAX, DONE, RUNNING
+
+from ..execution_context import Workplace
+from ..methods.call_executor import CallRunner
+from ..methods.instance import Instance
+from ..telemetry.events import Stretch
+from ..values import Values
+from ..work_queue import ActorCall
+from .call_log import CallLog
+from .checkpoint import NUMPY_STREAMS
+from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX, Checkpointer
+from .deduplication import PLAIN, Repeats, Reply
+from .interactions import InteractionTracker
+from .replayer import ATOMS, digest_of
+from .reply_log import ReplyLog
+
+_now = time.monotonic
+_dumps = pickle.dumps
+
+
+class _ChecksummedValues:
+    """Wraps Values and keeps the checksum of the last result, which a replay must reproduce."""
+
+    def __init__(self, values: Values) -> None:
+        self.load_arguments, self.make_error = values.load_arguments, values.make_error
+        self._make_outcome = values.make_outcome
+        self.digest = 0
+
+    def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
+        if type(value) in ATOMS:  # Inlines the fast path of Values.
+            result = _dumps(value, 5)
+            self.digest = crc32(result)
+        else:
+            result = self._make_outcome(value, client, number)
+            self.digest = digest_of(value, result)
+        return result
+
+
+class JournaledExecutor:
+    """Executes the calls of one actor. It calls `exits` when a method exits the actor."""
+
+    def __init__(
+        self,
+        workplace: Workplace,
+        instance: Instance,
+        exits: Callable[..., None],
+        log: CallLog,
+        replies: ReplyLog,
+        interactions: InteractionTracker,
+        repeats: Repeats,
+        checkpointer: Checkpointer,
+    ) -> None:
+        self._instance, self._log, self._replies = instance, log, replies
+        self._interactions, self._repeats = interactions, repeats
+        self._checkpointer, self._policy = checkpointer, checkpointer.policy
+        self._values = values = _ChecksummedValues(workplace.values)
+        self._execute = CallRunner(workplace, exits, values=values, reply=self._commit).execute
+        self._buffering = CallRunner(workplace, exits, values=values, reply=self._buffer)
+        self._buffered: list[Reply] = []
+        self._has_key = False
+        """Whether the running call may have an idempotency key."""
+
+    def run(self, call: ActorCall, stretch: Stretch | None) -> None:
+        """Log a call unless an earlier record has it, and run it."""
+        log = self._log
+        pending = log.pending
+        if pending and pending[0] is call:
+            pending.popleft()
+        else:
+            pending.clear()
+            log.append(call)
+        if self._replies.recovered and call is not log.interrupted:
+            self._replies.recovered.pop(call.client, None)  # The caller has finished its retries.
+        if type(call.method) is bytes:
+            self._has_key = True
+        elif self._has_key:
+            self._has_key = False
+            self._repeats.rests()
+        if call.returns != 1 or (self._has_key and not self._repeats.enter_plainly(call)):
+            self._run_buffered(call, stretch)
+        else:
+            log.journal.cells[RUNNING] = log.running = log.completed + 1
+            self._execute(self._instance, call, self._instance.running, stretch)
+        if not pending and log.is_replayed:
+            log.busy_s += _now() - log.started_at
+            is_due = log.busy_s > REPLAY_S_MAX or log.nbytes > LOG_BYTES_MAX
+            if is_due and not self._checkpointer.failure and self._policy.is_within_budget():
+                self._checkpointer.write()
+
+    def _commit(self, client: bytes, number: int, result: bytes, special: bool) -> None:
+        """Mark a call with one result as finished in the journal, then release its reply."""
+        log, replies, tracker, policy = self._log, self._replies, self._interactions, self._policy
+        reply = (client, number, result, special)
+        replies.unconfirmed.append(reply)
+        if self._has_key:
+            repeats = self._repeats
+            if result[0] in PLAIN and not repeats.early:
+                repeats.known.keep_plain(result, log.running)
+            else:
+                tracker.baseline += repeats.ran_after_all(reply, log.running)
+        # Inlines tracker.count().
+        count = tracker.tasks.next_number + tracker.references.restored + tracker.waits.reads
+        count += tracker.unreplayable + (NUMPY_STREAMS in modules)
+        log.completed = completed = log.running
+        digest, self._values.digest = self._values.digest, 0
+        log.digests.append(digest)
+        if policy.interval and completed - policy.last_call >= policy.interval:
+            replies.withheld.append(reply)
+            if count != tracker.baseline or not policy.may_defer(len(replies.withheld)):
+                self._checkpointer.write()
+            return
+        if count != tracker.baseline:
+            self._checkpointer.write()
+        cells = log.journal.cells
+        cells[DIGESTS + completed % DIGESTS_MAX] = digest
+        cells[DONE] = completed
+        if replies.output_commit is not None:  # Inlines replies.release() and outbound.reply().
+            replies.output_commit.withhold(completed, reply)
+            return
+        outbound = replies.outbound
+        if not outbound.unsent:
+            outbound.since = _now()
+        outbound.unsent.append(reply)
+
+    def _run_buffered(self, call: ActorCall, stretch: Stretch | None) -> None:
+        """Run a possible duplicate or a call with several results, and commit it atomically."""
+        log, replies, tracker, policy = self._log, self._replies, self._interactions, self._policy
+        repeats = self._repeats
+        known = repeats.enter(call)
+        if known is not True:
+            results = repeats.replies(call, known)
+            replies.unconfirmed += results
+            self._commit_skipped()
+            replies.release(results, log.completed)
+            return
+        log.journal.cells[RUNNING] = log.running = log.completed + 1
+        if call.returns < 0:
+            tracker.mark_unreplayable()  # A generator sends its items before it commits.
+        repeats.begins()
+        self._buffering.execute(self._instance, call, self._instance.running, stretch)
+        results, self._buffered = self._buffered, []
+        tracker.baseline += repeats.ran(call, results, log.running)
+        digest, self._values.digest = self._values.digest, 0
+        if not results:
+            return  # The method has exited the actor.
+        replies.unconfirmed += results
+        log.completed = log.running
+        has_interacted = tracker.count() != tracker.baseline
+        if policy.interval and log.completed - policy.last_call >= policy.interval:
+            replies.withheld += results
+            if has_interacted or not policy.may_defer(len(replies.withheld)):
+                self._checkpointer.write()
+        else:
+            if has_interacted:
+                self._checkpointer.write()
+            log.journal.cells[DIGESTS + log.completed % DIGESTS_MAX] = digest
+            log.journal.cells[DONE] = log.completed
+            replies.release(results, log.completed)
+        if log.completed != policy.last_call:
+            log.digests.append(digest)
+
+    def _buffer(self, client: bytes, number: int, result: bytes, special: bool) -> None:
+        self._buffered.append((client, number, result, special))
+        self._repeats.replied(result)
+
+    def skip(self, call: ActorCall, *, cancelled: bool) -> None:
+        """Account for a cancelled or duplicate call, which does not run."""
+        pending = self._log.pending
+        if pending and pending[0] is call:
+            pending.popleft()
+        elif cancelled:
+            self._log.append(call)
+        else:
+            self._write_deferred_checkpoint()
+            return
+        self._commit_skipped()
+
+    def resend(self, call: ActorCall) -> bool:
+        """Answer a retry with the replies of an earlier incarnation, if there are any."""
+        return self._replies.resend(call, self._log.completed)
+
+    def _commit_skipped(self) -> None:
+        self._log.skip()
+        self._write_deferred_checkpoint()
+        self._log.journal.cells[DONE] = self._log.completed
+
+    def _write_deferred_checkpoint(self) -> None:
+        if self._replies.withheld:
+            self._checkpointer.write()

@@ -1,0 +1,74 @@
+"""Retains the replies of a journaled actor until a crash can no longer lose them."""
+
+from __future__ import annotations
+
+from zray.protocol.ids import return_number
+from zray.serialization import blob
+from zray.store.journal import SENT, Journal
+
+from ..execution_context import Workplace
+from ..work_queue import ActorCall
+from .deduplication import Reply
+from .output_commit import KeptElsewhere
+
+DEFERRED = b"\xff"
+"""Prefixes a replayed result that is stored as an object only if its caller retries."""
+_TRIM_INTERVAL = 64
+"""The log is trimmed after this many replies. It retains as many if callers are on other nodes,
+because replies in transit can be lost with this node."""
+
+
+class ReplyLog:
+    """The replies of one actor. `output_commit` delays them until the journal is replicated."""
+
+    def __init__(
+        self, workplace: Workplace, journal: Journal, output_commit: KeptElsewhere | None
+    ) -> None:
+        self._workplace, self._journal = workplace, journal
+        self.outbound, self.output_commit = workplace.outbound, output_commit
+        self.unconfirmed: list[Reply] = []
+        """Replies that may not have left this process. Each checkpoint includes them."""
+        self.withheld: list[Reply] = []
+        """Replies that wait for the next checkpoint."""
+        self.recovered: dict[bytes, dict[int, Reply]] = {}
+        """Replies of earlier incarnations by caller, until that caller makes a new call."""
+        self.trim_at = _TRIM_INTERVAL
+
+    def restore(self, replies: list[Reply]) -> None:
+        """Take over the unconfirmed replies of earlier incarnations."""
+        self.unconfirmed = replies
+        for reply in replies:
+            client, number, _result, _special = reply
+            self.recovered.setdefault(client, {})[number] = reply
+
+    def release(self, replies: list[Reply], completed: int) -> None:
+        """Send replies that the journal covers up to the call `completed`."""
+        for reply in replies:
+            if self.output_commit is None:
+                self.outbound.reply(*reply)
+            else:
+                self.output_commit.withhold(completed, reply)
+
+    def resend(self, call: ActorCall, completed: int) -> bool:
+        """Send the recovered replies to a retried call, and return whether there were any."""
+        recovered = self.recovered.get(call.client, {})
+        numbers = [return_number(call.number, index) for index in range(max(1, call.returns))]
+        replies = [recovered[number] for number in numbers if number in recovered]
+        self.release([self._materialize(reply) for reply in replies], completed)
+        return bool(replies)
+
+    def _materialize(self, reply: Reply) -> Reply:
+        client, number, result, _special = reply
+        if result[:1] != DEFERRED:
+            return reply
+        value = blob.decode(result[1:])
+        return client, number, self._workplace.values.make_outcome(value, client, number), True
+
+    def trim(self, completed: int) -> None:
+        """Drop the unconfirmed replies if all of them have left this process."""
+        waits = self.withheld or (self.output_commit is not None and self.output_commit.waiting)
+        if not waits and self._workplace.has_sent_all:
+            retained = _TRIM_INTERVAL if self.outbound.answers.running else 0
+            del self.unconfirmed[: len(self.unconfirmed) - retained]
+            self._journal.cells[SENT] = completed - retained
+            self.trim_at = _TRIM_INTERVAL + retained
