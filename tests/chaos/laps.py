@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 
 import zray
-from zray import _global_state
+from tests import probes
 from zray.errors import ActorDiedError
 from zray.util import kv
 
@@ -164,7 +164,7 @@ def main() -> None:
     with (
         zray.init(given.address, keys=given.keys, log_to_driver=False),
         # Its own node's, which ends with it; open, it can be read even then.
-        Path(_global_state.runtime().directory, "node.log").open() as log,
+        Path(probes.node_directory(), "node.log").open() as log,
     ):
         try:
             _run(given, end)

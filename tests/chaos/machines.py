@@ -19,11 +19,12 @@ from typing import Any
 
 import psutil
 
+from tests import probes
 from tests.cluster.nodes import Place
-from tests.multinode.gcs_processes import gcs_pid
+from tests.probes import gcs_pid
 from tests.waiting import wait_until
 from zray.errors import ClusterError
-from zray.launch.admin_client import Observer
+from zray.state import ask
 
 ROOT = Path(__file__).parents[2]
 SMALL = ("--json", "--object-store-memory", "128MiB", "--num-cpus", "1")
@@ -79,14 +80,14 @@ class Machine:
 
     def roles(self) -> dict[str, str]:
         """Return who shares the tables, by address; nothing while nobody answers."""
-        with contextlib.suppress(ClusterError), Observer(self.directory) as observer:
-            return {row["address"]: row["role"] for row in observer.voters()}
+        with contextlib.suppress(ClusterError):
+            return {row["address"]: row["role"] for row in probes.voters(self.directory)}
         return {}
 
     def status(self) -> dict[str, Any]:
         """Return what its node says of itself; nothing while it does not answer."""
-        with contextlib.suppress(ClusterError), Observer(self.directory) as observer:
-            found: dict[str, Any] = observer.ask("status")
+        with contextlib.suppress(ClusterError):
+            found: dict[str, Any] = ask("status", address=self.directory)
             return found
         return {}
 

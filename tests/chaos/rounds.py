@@ -22,13 +22,13 @@ from typing import Any
 
 import psutil
 
+from tests.cluster.nodes import Place
 from tests.leaks import open_descriptors
 from tests.waiting import wait_until
-from zray.launch.admin_client import Observer
-from zray.launch.nodes import launch_node
+from zray.state import ask
 
 ROOT = Path(__file__).parents[2]
-SETTINGS: dict[str, Any] = {"num_cpus": 2, "object_store_memory": 128 << 20, "resources": {}}
+NUM_CPUS = 2
 FILES_OF_A_WORKER = 2
 DESCRIPTORS_OF_A_WORKER = 8
 LOAD_S = 0.8
@@ -42,10 +42,10 @@ class Chaos:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.folder = tempfile.TemporaryDirectory(prefix="zrc")
-        self.directory = os.path.join(self.folder.name, "node")
-        os.mkdir(self.directory, 0o700)
-        self.node = launch_node(self.directory, dict(SETTINGS))
-        self.process = psutil.Process(self.node.pid)
+        self.place = Place(Path(self.folder.name))
+        self.directory = str(self.place.node)
+        report = self.place.start("--num-cpus", str(NUM_CPUS), "--object-store-memory", "128MiB")
+        self.process = psutil.Process(report["pid"])
         self.kills = 0
         # The first driver warms everything up, so that what is left later is a leak.
         self._drive(0, kill=0, kill_driver=False)
@@ -54,12 +54,12 @@ class Chaos:
         except AssertionError:
             raise AssertionError(f"the first driver left {self._traces()}") from None
         self.baseline = self._traces()
-        self.descriptors = open_descriptors(self.node.pid)
+        self.descriptors = open_descriptors(self.process.pid)
 
     def close(self) -> None:
         """End the node and remove its folder."""
-        self.node.terminate()
-        self.node.wait(10)
+        self.process.terminate()
+        self.place.await_no_process()
         self.folder.cleanup()
 
     # -- one round -------------------------------------------------------------------------------
@@ -72,7 +72,7 @@ class Chaos:
             kill=self.random.randrange(1, 4),
             kill_driver=kill_driver,
         )
-        assert self.node.poll() is None, f"the node ended: {self._log()}"
+        assert self.process in self.place.processes(), f"the node ended: {self._log()}"
         try:
             wait_until(self._returned, SETTLE_TIMEOUT_S)
         except AssertionError:
@@ -136,13 +136,14 @@ class Chaos:
     # -- what is left ----------------------------------------------------------------------------
 
     def _status(self) -> dict[str, Any]:
-        with Observer(self.directory) as observer:
-            status: dict[str, Any] = observer.ask("status")
-            return status
+        status: dict[str, Any] = ask("status", address=self.directory)
+        return status
 
     def _rows(self) -> list[Any]:
-        with Observer(self.directory) as observer:
-            return [*observer.ask("workers"), *observer.ask("objects")[:10]]
+        return [
+            *ask("workers", address=self.directory),
+            *ask("objects", address=self.directory)[:10],
+        ]
 
     def _traces(self) -> dict[str, Any]:
         status = self._status()
@@ -172,7 +173,7 @@ class Chaos:
         return bool(
             workers.keys() <= {"idle"}
             and workers.get("idle", 0) == traces["processes"]
-            and traces["processes"] <= SETTINGS["num_cpus"]
+            and traces["processes"] <= NUM_CPUS
             and traces["drivers"] == 0
         )
 
@@ -190,7 +191,7 @@ class Chaos:
             if now[name] > before[name] + share * max(0, more):
                 found[name] = (before[name], now[name])
         if "descriptors" in found:
-            found["more descriptors"] = dict(open_descriptors(self.node.pid) - self.descriptors)
+            found["more descriptors"] = dict(open_descriptors(self.process.pid) - self.descriptors)
         return found
 
     def _returned(self) -> bool:

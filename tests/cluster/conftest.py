@@ -24,7 +24,6 @@ import zray
 from tests.cluster.nodes import Place
 from tests.cluster.observing import wait_for_empty_store
 from tests.leaks import Snapshot
-from zray._global_state import Context
 from zray.testing import Cluster
 
 HERE = Path(__file__).parent
@@ -68,7 +67,7 @@ def _options(request: pytest.FixtureRequest) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def node(request: pytest.FixtureRequest) -> Iterator[Context]:
+def node(request: pytest.FixtureRequest) -> Iterator[Any]:
     """Start a node that the tests of a module share; yields what init() returned."""
     options = _options(request)
     if getattr(request, "param", EMBEDDED) == EMBEDDED:
@@ -84,14 +83,14 @@ def node(request: pytest.FixtureRequest) -> Iterator[Context]:
 
 
 @pytest.fixture
-def memory_comes_back(node: Context) -> Iterator[None]:
+def memory_comes_back(node: Any) -> Iterator[None]:
     """See after a test that nobody uses a byte of the store any more."""
     yield
     wait_for_empty_store()
 
 
 @pytest.fixture
-def own_node(request: pytest.FixtureRequest, no_leaks: Snapshot) -> Iterator[Context]:
+def own_node(request: pytest.FixtureRequest, no_leaks: Snapshot) -> Iterator[Any]:
     """Start an embedded node for one test; afterwards nothing of it may be left."""
     with zray.init(**_options(request)) as context:
         yield context

@@ -11,6 +11,7 @@ import os
 import signal
 import subprocess
 import sys
+import sysconfig
 import textwrap
 from pathlib import Path
 from typing import Any
@@ -18,9 +19,9 @@ from typing import Any
 import psutil
 
 from tests.waiting import wait_until
-from zray.launch.admin_client import Observer
+from zray.state import ask
 
-COMMAND = [sys.executable, "-m", "zray.cli"]
+COMMAND = [os.path.join(sysconfig.get_path("scripts"), "zray-node")]
 
 
 class Place:
@@ -75,8 +76,13 @@ class Place:
 
     def ask(self, what: str = "status") -> Any:
         """Ask the node."""
-        with Observer(str(self.node)) as observer:
-            return observer.ask(what)
+        return ask(what, address=str(self.node))
+
+    def node_process(self, directory: str) -> psutil.Process:
+        """Return the main process of the node in a directory."""
+        done = self.run("status", "--json", "--dir", directory)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return psutil.Process(json.loads(done.stdout)["pid"])
 
     # -- programs --------------------------------------------------------------------------------
 
@@ -156,6 +162,14 @@ class Place:
             except psutil.NoSuchProcess:
                 continue
         self.await_no_process()
+
+
+def exit_code(pid: int) -> int | None:
+    """Return the exit code of a child process, or None while it runs, without reaping it."""
+    result = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    if result is None:
+        return None
+    return result.si_status if result.si_code == os.CLD_EXITED else -result.si_status
 
 
 def line_of(child: subprocess.Popen[str]) -> str:

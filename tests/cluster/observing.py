@@ -6,23 +6,19 @@ Never   changes anything.
 
 from __future__ import annotations
 
-import contextlib
 import gc
+import json
+import subprocess
 from io import StringIO
 from typing import Any
 
 import pytest
 
 import zray
+from tests import probes
+from tests.cluster.nodes import COMMAND
 from tests.waiting import wait_until
-from zray import _global_state
-from zray.errors import ObjectStoreFullError
-from zray.protocol import messages
-
-
-def ask(what: str, **arguments: Any) -> Any:
-    """Return the node's answer to one question of INSPECT."""
-    return _global_state.runtime().request(messages.INSPECT, what, arguments)
+from zray.state import ask
 
 
 def keep_printed(monkeypatch: pytest.MonkeyPatch) -> StringIO:
@@ -39,23 +35,9 @@ def keep_printed(monkeypatch: pytest.MonkeyPatch) -> StringIO:
 def store() -> dict[str, Any]:
     """Return the sizes of the node's object store, after everything dropped here was reported."""
     gc.collect()
-    runtime = _global_state.runtime()
-    runtime.flush()
+    probes.flush()
     sizes: dict[str, Any] = ask("status")["store"]
     return sizes
-
-
-def give_back() -> None:
-    """Give this process's warm extents back, as it would when the node is short of memory."""
-    _global_state.runtime().objects.give_back()
-
-
-def _press(capacity_bytes: int) -> None:
-    """Ask for all the memory there is: workers give back the extents that they keep warm."""
-    runtime = _global_state.runtime()
-    with contextlib.suppress(ObjectStoreFullError):
-        offset = runtime.request(messages.ALLOCATE, capacity_bytes)[0]
-        runtime.call(messages.FREE, [offset])
 
 
 def wait_for_empty_store(timeout_s: float = 10.0) -> None:
@@ -63,11 +45,11 @@ def wait_for_empty_store(timeout_s: float = 10.0) -> None:
     seen: dict[str, Any] = {}
 
     def empty() -> bool:
-        give_back()
+        probes.release_cached_memory()
         seen.update(store())
         if seen["used_bytes"] == 0 and seen["spill_bytes"] == 0:
             return True
-        _press(seen["capacity_bytes"])
+        probes.apply_memory_pressure(seen["capacity_bytes"])
         return False
 
     try:
@@ -93,3 +75,13 @@ def node_pid() -> int:
 def is_initialized() -> bool:
     """Return whether this process is connected to a node."""
     return bool(zray.is_initialized())
+
+
+def lineage(object_id: str) -> dict[str, Any]:
+    """Return the steps of `zray-node lineage --json` by id; "root" maps to the object's own."""
+    command = [*COMMAND, "lineage", object_id, "--json", "--dir", probes.node_directory()]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    report = json.loads(done.stdout)
+    steps = {step["id"]: step for step in report["steps"]}
+    return steps | {"root": steps[report["root"]]}

@@ -15,6 +15,7 @@ import time
 import pytest
 
 import zray
+from tests import probes
 from tests.waiting import wait_until
 from zray.exceptions import ActorDiedError, ActorUnavailableError, UserError
 
@@ -152,7 +153,7 @@ def test_a_dead_actor_is_said_to_be_dead_and_why(tmp_path):
         zray.get(actor.pid.remote(), timeout=20)
     error = caught.value
     assert not error.retryable
-    assert error.actor_id == actor._actor_id.hex()
+    assert error.actor_id == probes.actor_id(actor)
     assert "SIGKILL" in error.reason
     for part in ("'mortal'", "class Lasting", "SIGKILL", "max_restarts=1 are used up"):
         assert part in str(error)

@@ -10,6 +10,7 @@ import threading
 import pytest
 
 import zray
+from tests import probes
 from tests.cluster.observing import keep_printed
 from tests.waiting import wait_until
 from zray.exceptions import ActorDiedError, SerializationError, TaskError
@@ -315,7 +316,7 @@ def test_the_runtime_context_of_an_actor(isolation):
     ref = counter.context.remote()
     found = zray.get(ref, timeout=10)
     assert found == {
-        "actor": counter._actor_id.hex(),
+        "actor": probes.actor_id(counter),
         "task": ref.hex(),
         "job": zray.get_runtime_context().get_job_id(),
         "name": name,

@@ -11,9 +11,11 @@ import numpy as np
 import pytest
 
 import zray
-from tests.cluster.observing import ask, wait_for_empty_store
+from tests import probes
+from tests.cluster.observing import wait_for_empty_store
 from tests.waiting import wait_until
 from zray.exceptions import ActorDiedError, TaskError
+from zray.state import ask
 
 pytestmark = [
     pytest.mark.usefixtures("node"),
@@ -56,7 +58,7 @@ def states():
 
 
 def is_dead(actor):
-    return states().get(actor._actor_id.hex()) == "DEAD"
+    return states().get(probes.actor_id(actor)) == "DEAD"
 
 
 def assert_dead(actor, call):

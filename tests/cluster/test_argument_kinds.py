@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 import zray
+from tests import probes
 from tests.cluster.observing import wait_for_empty_store
 from zray import _global_state
 
@@ -167,7 +168,7 @@ def test_a_flush_in_the_midst_of_many_arrays_loses_none(node):
     for i in range(MANY):
         refs.append(pick.remote(np.full(PART_BYTES // 8, float(i)), -1))
         if i % 7 == 0:
-            _global_state.runtime().flush()
+            probes.flush()
     assert zray.get(refs) == [float(i) for i in range(MANY)]
 
 
@@ -194,7 +195,7 @@ def test_without_retries_a_killed_worker_costs_the_task_that_ran(node, tmp_path,
     if submit == "calls":
         refs = [once.remote(item, str(tmp_path), fatal) for item in range(MANY)]
     else:
-        folder, function = str(tmp_path), once._function
+        folder, function = str(tmp_path), once.__wrapped__
         wrapped = zray.remote(max_retries=0)(lambda item: function(item, folder, fatal))
         refs = wrapped.map(range(MANY))
     for item, ref in enumerate(refs):

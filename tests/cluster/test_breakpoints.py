@@ -18,7 +18,6 @@ import zray
 from tests.cluster.nodes import COMMAND
 from tests.printed import printed
 from tests.waiting import wait_until
-from zray import _global_state
 
 pytestmark = pytest.mark.cluster
 
@@ -26,8 +25,8 @@ pytestmark = pytest.mark.cluster
 @pytest.fixture
 def node():
     """Return the directory of a node whose programs have breakpoints."""
-    with zray.init("local", num_cpus=2):
-        yield Path(_global_state.runtime().directory)
+    with zray.init("local", num_cpus=2) as context:
+        yield Path(context.address)
 
 
 def attached(node: Path, typed: str, *arguments: str) -> subprocess.CompletedProcess[str]:

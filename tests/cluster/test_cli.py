@@ -10,12 +10,10 @@ import json
 import os
 import signal
 import subprocess
-import sys
 
 import pytest
 
 from tests.cluster.nodes import COMMAND, Place, line_of
-from tests.leaks import command_of
 from tests.waiting import wait_until
 
 # -- without a node ------------------------------------------------------------------------------
@@ -41,9 +39,8 @@ def test_help_states_the_exit_codes_and_version_the_version(place: Place) -> Non
 
 def test_the_shell_completes_commands_and_options(place: Place) -> None:
     env = {"_ZRAY_NODE_COMPLETE": "complete_bash", "COMP_CWORD": "1", "COMP_WORDS": "zray-node st"}
-    program = "import sys; sys.argv[0] = 'zray-node'\nfrom zray.cli import main; main([])"
     done = subprocess.run(
-        [sys.executable, "-c", program],
+        COMMAND,
         text=True,
         capture_output=True,
         env={**place.env, **env},
@@ -65,10 +62,9 @@ def test_without_a_node_status_says_how_to_start_one(place: Place) -> None:
 
 def test_without_a_node_those_of_programs_are_named(place: Place) -> None:
     program = """
-    import zray, zray._global_state
+    import zray
 
-    zray.init(num_cpus=1)
-    print(zray._global_state.runtime().welcome["directory"], flush=True)
+    print(zray.init(num_cpus=1).address, flush=True)
     input()
     """
     child = place.launch(program, embedded=True)
@@ -461,11 +457,8 @@ def test_doctor_clean_removes_what_dead_nodes_left_and_nothing_else(place: Place
         embedded=True,
     )
     directory = line_of(dead)
-    nodes = [
-        process for process in place.processes(directory) if "zray.brokers" in command_of(process)
-    ]
     # The node first, so that nobody is left to remove the directory.
-    nodes[0].kill()
+    place.node_process(directory).kill()
     dead.kill()
     dead.wait()
     wait_until(lambda: not place.processes(directory))

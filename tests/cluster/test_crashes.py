@@ -15,10 +15,11 @@ import psutil
 import pytest
 
 import zray
-from tests.cluster.observing import ask, node_pid, store, wait_for_empty_store, worker_pids
+from tests.cluster.observing import node_pid, store, wait_for_empty_store, worker_pids
 from tests.cluster.programs import pid
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, NodeDiedError, WorkerCrashedError
+from zray.state import ask
 
 pytestmark = pytest.mark.node(object_store_memory=128 << 20)
 PROMISED_DELAY_S = 0.1

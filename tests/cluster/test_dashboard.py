@@ -12,7 +12,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,8 +21,9 @@ from urllib.parse import urlsplit
 import pytest
 
 import zray
+from tests import probes
+from tests.cluster.nodes import COMMAND
 from tests.waiting import wait_until
-from zray import _global_state
 from zray.util import metrics, state
 
 # Looked for and not imported: workers import this module too, to run what it has for them.
@@ -105,8 +105,8 @@ def program(node: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Non
 @pytest.fixture(scope="module")
 def address(program: None) -> Iterator[str]:
     """Serve the page as its command does; returns the address that it prints."""
-    directory = _global_state.runtime().welcome["directory"]
-    command = [sys.executable, "-m", "zray.cli", "page", "--dir", directory, "--port", "0"]
+    directory = probes.node_directory()
+    command = [*COMMAND, "page", "--dir", directory, "--port", "0"]
     page = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
         assert page.stdout is not None
@@ -278,7 +278,7 @@ def test_prometheus_reads_the_same_numbers_and_those_of_programs(address: str) -
     assert samples["zray_test_sizes_count",] == 20
     assert samples["zray_test_sizes_sum",] == sum(range(20))
     assert samples["zray_test_last",] == 7
-    assert _global_state.runtime().process.hex() not in text, "no id of ours is a label"
+    assert zray.get_runtime_context().get_worker_id() not in text, "no id of ours is a label"
 
 
 def test_a_node_that_stands_still_is_told_of_and_the_page_goes_on_when_it_answers(
@@ -298,8 +298,8 @@ def test_a_node_that_stands_still_is_told_of_and_the_page_goes_on_when_it_answer
 
 
 def run_page(address: str, *arguments: str, path: str = "") -> subprocess.CompletedProcess[str]:
-    directory = _global_state.runtime().welcome["directory"]
-    command = [sys.executable, "-m", "zray.cli", "page", "--dir", directory, *arguments]
+    directory = probes.node_directory()
+    command = [*COMMAND, "page", "--dir", directory, *arguments]
     env = {**os.environ, "PYTHONPATH": os.pathsep.join((path, str(Path.cwd())))}
     return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, env=env)
 
@@ -325,6 +325,6 @@ def test_what_keeps_the_page_from_being_served_is_said_with_its_remedy(
 
 
 def test_the_token_is_its_user_s_alone(address: str) -> None:
-    token = Path(_global_state.runtime().welcome["directory"]) / "page.token"
+    token = Path(probes.node_directory()) / "page.token"
     assert token.stat().st_mode & 0o777 == 0o600
     assert token.read_text() == urlsplit(address).fragment

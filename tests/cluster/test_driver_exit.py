@@ -13,7 +13,6 @@ import subprocess
 import psutil
 
 from tests.cluster.nodes import Place, line_of
-from tests.leaks import command_of
 from tests.waiting import wait_until
 
 BUSY = """
@@ -57,13 +56,6 @@ def _interrupt_its_wait(child: subprocess.Popen[str]) -> tuple[str, str]:
     # As a terminal does: the whole foreground process group.
     os.killpg(child.pid, signal.SIGINT)
     return child.communicate(timeout=20)
-
-
-def _node_of(place: Place, directory: str) -> psutil.Process:
-    (node,) = [
-        process for process in place.processes(directory) if "zray.brokers" in command_of(process)
-    ]
-    return node
 
 
 def _nothing_is_left(place: Place, directory: str, timeout_s: float = 5.0) -> None:
@@ -174,7 +166,7 @@ def test_a_driver_whose_node_is_killed_gets_node_died_error(place: Place) -> Non
     )
     directory = line_of(child)
     wait_until(lambda: len(place.processes(directory)) >= 4)
-    _node_of(place, directory).kill()
+    place.node_process(directory).kill()
     out, err = child.communicate(timeout=20)
     assert child.returncode == 0, out + err
     words = [line.split()[0] for line in out.splitlines() if not line.startswith("(")]
@@ -194,7 +186,7 @@ def test_sigterm_of_an_embedded_node_is_told_to_its_driver(place: Place) -> None
     """,
     )
     directory = line_of(child)
-    _node_of(place, directory).terminate()
+    place.node_process(directory).terminate()
     out, err = child.communicate(timeout=20)
     assert child.returncode == 0, out + err
     assert "died" in out

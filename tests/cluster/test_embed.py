@@ -24,9 +24,7 @@ import pytest
 import zray
 from tests.cluster.programs import count_to, double, wait_for
 from tests.leaks import Snapshot
-from zray import errors
-from zray.embedding.embedded import Embedded
-from zray.refs import ObjectRef
+from zray import ObjectRef, errors
 
 TURN_S = 0.1
 WAIT_S = 15.0
@@ -78,12 +76,12 @@ class AsyncPrices:
 
 
 @pytest.fixture
-def embedded(no_leaks: Snapshot) -> Iterator[Embedded]:
+def embedded(no_leaks: Snapshot) -> Iterator[Any]:
     with zray.embed("local", num_cpus=2, namespace="default") as made:
         yield made
 
 
-def drive(embedded: Embedded, is_over: Callable[[], Any]) -> None:
+def drive(embedded: Any, is_over: Callable[[], Any]) -> None:
     """Be the program's loop until is_over()."""
     end = time.monotonic() + WAIT_S
     while not is_over():
@@ -92,7 +90,7 @@ def drive(embedded: Embedded, is_over: Callable[[], Any]) -> None:
             embedded.process()
 
 
-def outcome_of(embedded: Embedded, ref: Any) -> Any:
+def outcome_of(embedded: Any, ref: Any) -> Any:
     """Return what a ref has brought; an error as a value."""
     drive(embedded, ref.done)
     error = ref.exception()

@@ -17,7 +17,6 @@ import zray
 from tests.cluster.embedding_program import LOOPS
 from tests.house.sources import ROOT
 from tests.waiting import wait_until
-from zray._global_state import Context
 from zray.errors import ActorNotFoundError
 
 
@@ -34,7 +33,7 @@ def named(name: str) -> Any:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_service_keeps_its_loop_and_finds_all_as_it_was(node: Context, loop: str):
+def test_a_service_keeps_its_loop_and_finds_all_as_it_was(node: Any, loop: str):
     if loop in ("uvloop", "tornado", "gevent"):
         pytest.importorskip(loop)
     program = [sys.executable, "-m", "tests.cluster.embedding_program", loop, node.address]

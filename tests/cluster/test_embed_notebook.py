@@ -15,7 +15,6 @@ import pytest
 import zray
 from tests.house.sources import ROOT
 from tests.waiting import wait_until
-from zray._global_state import Context
 from zray.errors import ActorNotFoundError
 
 pytest.importorskip("ipykernel")
@@ -76,7 +75,7 @@ def cell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[
         manager.cleanup_resources()
 
 
-def test_a_notebook_calls_out_and_is_called(node: Context, cell: Callable[[str], str]):
+def test_a_notebook_calls_out_and_is_called(node: Any, cell: Callable[[str], str]):
     cell(BEGIN.format(directory=node.address))
     assert cell("await double.remote(21)") == "42"
 

@@ -7,6 +7,7 @@ Never   uses zray on the client's side.
 
 from __future__ import annotations
 
+import shlex
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
@@ -19,8 +20,8 @@ import pytest
 import zmq
 
 from tests.cluster.nodes import COMMAND, Place
+from tests.multinode.commands import printed
 from tests.waiting import wait_until
-from zray.net.curve import ClusterKeys, Role
 
 SHOP = """
 import asyncio, sys, zray
@@ -197,18 +198,22 @@ def test_a_path_serves_as_an_address(place: Place, shop: subprocess.Popen[str], 
 def test_members_are_known_by_their_keys_and_call_what_they_are_allowed(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
-    keys = ClusterKeys.create(str(place.folder / "keys"))
-    names = ("--export", "shop", "--allow", "till=shop.quote", "--keys", keys.directory)
+    keys = str(place.folder / "keys")
+    printed("keygen", "--dir", keys)
+    names = ("--export", "shop", "--allow", "till=shop.quote", "--keys", keys)
     _gateway, line = start_gateway(place, "--bind", "tcp://127.0.0.1:0", *names)
     address, _with, server_key = line.partition(" with the server key ")
 
     def member(name: str) -> Client:
-        pair = keys.issue(name, Role.GATEWAY, str(place.folder / name)).pair(Role.GATEWAY)
+        out = place.folder / name
+        printed("keys", "issue", name, "--role", "caller", "--out", str(out), "--dir", keys)
+        words = shlex.split((out / "caller.env").read_text(), comments=True)
+        variables = dict(word.split("=", 1) for word in words)
         return connect(
             address,
             CURVE_SERVERKEY=server_key.encode(),
-            CURVE_PUBLICKEY=pair.public,
-            CURVE_SECRETKEY=pair.secret,
+            CURVE_PUBLICKEY=variables["ZRAY_PUBLIC_KEY"].encode(),
+            CURVE_SECRETKEY=variables["ZRAY_SECRET_KEY"].encode(),
         )
 
     till, office = member("till"), member("office")

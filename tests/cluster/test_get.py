@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 import zray
+from zray.util import as_completed
 from zray.util.actor_pool import ActorPool
-from zray.util.completion import as_completed
 from zray.util.multiprocessing import Pool
 from zray.util.queue import Queue
 
@@ -148,9 +148,8 @@ def test_any_number_of_seconds_is_taken_everywhere(given):
 @pytest.mark.parametrize("given", [float("nan"), "5", True, 1j])
 def test_what_is_no_time_is_refused_by_name_everywhere(given):
     ref = sleep.remote(0)
-    queue, pool = Queue(), ActorPool([])
-    pool._busy = {ref: (0, None)}
-    pool._by_index = {0: ref}
+    queue, pool = Queue(), ActorPool([object()])
+    pool.submit(lambda _actor, _value: ref, None)
     with Pool(1) as processes:
         result = processes.apply_async(abs, (-1,))
         for call in (

@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 
 import zray
+from tests import probes
 from tests.cluster.interrupting import interrupted_at, places_of
-from tests.cluster.observing import give_back, wait_for_empty_store
+from tests.cluster.observing import wait_for_empty_store
 
 pytestmark = pytest.mark.usefixtures("node")
 
@@ -31,7 +32,7 @@ def test_what_an_interrupted_call_would_have_returned_is_not_kept(call):
             if place[0].endswith(("remote_function.py", "refs.py", "tasks.py", "batches.py")):
                 continue  # A few lines between a task and its ref.
             if not warm:
-                give_back()
+                probes.release_cached_memory()
             interrupted_at(place, 1, call)
     zray.put(LARGE)  # Begins with what the last one has left.
     wait_for_empty_store()

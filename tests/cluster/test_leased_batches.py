@@ -6,9 +6,10 @@ import numpy as np
 import pytest
 
 import zray
-from tests.cluster.observing import ask
+from tests import probes
 from tests.waiting import wait_until
 from zray import _global_state
+from zray.state import ask
 
 pytestmark = pytest.mark.usefixtures("node")
 
@@ -22,12 +23,11 @@ def step(value, does=None):
 
 def in_rounds(count=8):
     """Have rounds until leased workers run them."""
-    tasks = _global_state.runtime().session.tasks
 
     def another():
         for _ in range(4):
             assert zray.get([step.remote(at) for at in range(count)]) == list(range(count))
-        return tasks.leases.held
+        return probes.leased_workers()
 
     wait_until(another, what="rounds on leased workers")
 
@@ -138,7 +138,7 @@ def test_threads_of_an_actor_each_read_the_weights_as_they_were_and_give_them_up
     del weights
 
     def is_gone():
-        _global_state.runtime().flush()
+        probes.flush()
         return identity not in str(ask("objects"))
 
     wait_until(is_gone, what="the end of the weights")

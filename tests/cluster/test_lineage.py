@@ -14,12 +14,13 @@ from xml.etree import ElementTree
 import pytest
 
 import zray
+from tests import probes
 from tests.cluster.nodes import COMMAND
-from zray._global_state import Context
+from tests.cluster.observing import lineage
 from zray.cli.lineage import lineage_of
-from zray.cli.lineage_graph import AFTER, BY, TAKES
-from zray.errors import UserError
 from zray.state import ask
+
+TAKES, AFTER, BY = "takes", "after", "submitted by"
 
 
 @zray.remote
@@ -49,15 +50,14 @@ class Sum:
 
 def links(ref: Any) -> dict[str, set[str]]:
     """Return what a ref is tied to, by how."""
-    found = lineage_of(ask, ref.hex())
     tied: dict[str, set[str]] = {}
-    for label, other in found.steps[found.root].links:
-        tied.setdefault(label, set()).add(other.hex())
+    for link in lineage(ref.hex())["root"]["links"]:
+        tied.setdefault(link["how"], set()).add(link["to"])
     return tied
 
 
 @pytest.mark.parametrize("leased", [False, True])
-def test_a_task_is_tied_to_the_refs_it_took(node: Context, leased: bool) -> None:
+def test_a_task_is_tied_to_the_refs_it_took(node: Any, leased: bool) -> None:
     for _ in range(10 * leased):  # Who works synchronously is lent a worker.
         zray.get(load.remote(0), timeout=20)
     first, within = zray.put(1), zray.put(2)
@@ -67,7 +67,7 @@ def test_a_task_is_tied_to_the_refs_it_took(node: Context, leased: bool) -> None
 
 
 def test_a_task_with_long_arguments_is_tied_to_its_refs_though_they_are_not_kept(
-    node: Context,
+    node: Any,
 ) -> None:
     first, within = zray.put(1), zray.put(2)
     plain = [add.remote(bytes(3000)) for _ in range(20)]
@@ -77,20 +77,20 @@ def test_a_task_with_long_arguments_is_tied_to_its_refs_though_they_are_not_kept
     assert links(made[-1]) == {TAKES: {first.hex(), within.hex()}}
 
 
-def test_items_of_a_map_are_tied_to_their_own_refs(node: Context) -> None:
+def test_items_of_a_map_are_tied_to_their_own_refs(node: Any) -> None:
     first, second = load.remote(1), load.remote(2)
     mapped = load.map([first, 5, second])
     assert zray.get(mapped, timeout=20) == [1, 5, 2]
     assert [links(ref) for ref in mapped] == [{TAKES: {first.hex()}}, {}, {TAKES: {second.hex()}}]
 
 
-def test_what_a_task_has_submitted_is_tied_to_it(node: Context) -> None:
+def test_what_a_task_has_submitted_is_tied_to_it(node: Any) -> None:
     parent = spread.remote(3)
     children = zray.get(parent, timeout=20)
     assert [links(ref) for ref in children] == [{BY: {parent.hex()}}] * 3
 
 
-def test_a_task_that_its_node_hears_of_while_it_is_asked_is_known(node: Context) -> None:
+def test_a_task_that_its_node_hears_of_while_it_is_asked_is_known(node: Any) -> None:
     made = load.remote(1)
     zray.get(made, timeout=20)
     asked = []
@@ -107,7 +107,7 @@ def test_a_task_that_its_node_hears_of_while_it_is_asked_is_known(node: Context)
 
 
 def test_a_call_is_tied_to_its_refs_the_call_before_it_and_in_the_end_its_actor(
-    node: Context,
+    node: Any,
 ) -> None:
     start, more = load.remote(1), load.remote(2)
     actor = Sum.remote(start)
@@ -116,18 +116,18 @@ def test_a_call_is_tied_to_its_refs_the_call_before_it_and_in_the_end_its_actor(
     made = actor.add.remote(more)
     assert zray.get(made, timeout=20) == 4
     assert links(made) == {TAKES: {more.hex()}, AFTER: {before.hex()}}
-    assert links(before) == {AFTER: {actor._actor_id.hex()}}
-    found = lineage_of(ask, made.hex())
-    assert (TAKES, bytes.fromhex(start.hex())) in found.steps[actor._actor_id].links
+    assert links(before) == {AFTER: {probes.actor_id(actor)}}
+    creation = lineage(made.hex())[probes.actor_id(actor)]
+    assert {"how": TAKES, "to": start.hex()} in creation["links"]
 
 
-def test_the_command_prints_a_tree_json_or_draws(node: Context, tmp_path: Any) -> None:
+def test_the_command_prints_a_tree_json_or_draws(node: Any, tmp_path: Any) -> None:
     value = zray.put(1)
     made = add.remote(value, 2)
     zray.get(made, timeout=20)
 
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-        where = ("--dir", zray._global_state.runtime().directory)
+        where = ("--dir", node.address)
         return subprocess.run(
             [*COMMAND, "lineage", *arguments, *where],
             capture_output=True,
@@ -152,6 +152,8 @@ def test_the_command_prints_a_tree_json_or_draws(node: Context, tmp_path: Any) -
     assert "nobody knows what has made" in unknown.stderr
 
 
-def test_what_is_no_object_is_refused_by_name(node: Context) -> None:
-    with pytest.raises(UserError, match="is a process or a node"):
-        lineage_of(ask, zray.get_runtime_context().get_node_id())
+def test_what_is_no_object_is_refused_by_name(node: Any) -> None:
+    command = [*COMMAND, "lineage", node.node_id, "--dir", node.address]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert done.returncode != 0
+    assert "is a process or a node" in " ".join(done.stderr.split())

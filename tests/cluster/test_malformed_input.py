@@ -24,7 +24,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 import zray
-from tests.cluster.observing import ask
 from tests.cluster.programs import double
 from tests.waiting import wait_until
 from zray import _global_state
@@ -41,6 +40,7 @@ from zray.protocol.limits import (
     UNNAMED_CONNECTIONS_MAX,
 )
 from zray.protocol.messages import MESSAGES
+from zray.state import ask
 
 pytestmark = pytest.mark.node(object_store_memory=64 << 20)
 FIELDS = {row.kind: row.fields for row in MESSAGES}

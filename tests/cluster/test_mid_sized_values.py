@@ -13,7 +13,10 @@ from tests.cluster.observing import wait_for_empty_store
 from tests.waiting import wait_until
 from zray import _global_state
 from zray.protocol import outcome
-from zray.protocol.limits import ALONG_BYTES_MAX, COPIED_BYTES_MAX
+
+# Limits from docs/reference/limits.md.
+ALONG_BYTES_MAX = 512
+COPIED_BYTES_MAX = 32 << 10
 
 pytestmark = [
     pytest.mark.node(object_store_memory=256 << 20),

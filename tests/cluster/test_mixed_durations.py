@@ -9,8 +9,8 @@ import time
 import pytest
 
 import zray
+from tests import probes
 from tests.waiting import wait_until
-from zray import _global_state
 
 pytestmark = pytest.mark.usefixtures("node")
 
@@ -125,7 +125,7 @@ def test_quick_tasks_of_threads_do_not_wait_behind_a_long_one():
         thread.start()
     try:
         for _ in range(3):
-            wait_until(lambda: _global_state.runtime().session.tasks.leases.held)
+            wait_until(probes.leased_workers)
             zray.get(work.remote(LONG_S))
     finally:
         over.set()

@@ -13,11 +13,11 @@ import pyarrow as pa
 import pytest
 
 import zray
-from tests.cluster.observing import ask, give_back, store, wait_for_empty_store
+from tests import probes
+from tests.cluster.observing import store, wait_for_empty_store
 from tests.cluster.programs import pid
 from tests.waiting import wait_until
-from zray import _global_state
-from zray.launch.admin_client import Observer
+from zray.state import ask
 
 pytestmark = [
     pytest.mark.node(object_store_memory=512 << 20),
@@ -108,7 +108,7 @@ def test_arrays_outlive_their_reference():
     array = zray.get(filled.remote(3, 5 * MB), timeout=20)
     part = array[100:200]
     del array
-    give_back()
+    probes.release_cached_memory()
     others = [zray.put(np.full(5 * MB, 9, "u1")) for _ in range(20)]
     assert (part == 3).all()
     del others
@@ -124,11 +124,10 @@ def test_memory_comes_back_when_references_are_dropped():
 def test_memory_comes_back_though_the_driver_does_nothing_more():
     ref = zray.put(np.zeros(2 * MB))
     zray.get(total.remote(ref), timeout=20)  # The node has it now: it is not private any more.
-    observer = Observer(_global_state.runtime().directory)
-    assert observer.ask("objects"), "the object was never shared: this would show nothing"
+    directory = probes.node_directory()
+    assert ask("objects", address=directory), "the object was never shared: this would show nothing"
     del ref
-    wait_until(lambda: not observer.ask("objects"))
-    observer.close()
+    wait_until(lambda: not ask("objects", address=directory))
 
 
 def test_results_and_arguments_of_tasks_leave_nothing_behind():
@@ -148,7 +147,7 @@ def test_a_ref_in_a_container_stays_a_ref_and_keeps_its_object():
     inner = zray.put(np.full(2 * MB, 7, "u1"))
     outer = zray.put([inner])
     del inner
-    give_back()
+    probes.release_cached_memory()
     (again,) = zray.get(outer)
     assert zray.get(again)[-1] == 7
     array = zray.get(first_of.remote([again]), timeout=20)
@@ -176,7 +175,7 @@ def test_an_actor_that_holds_an_array_holds_its_memory_until_it_drops_it():
     ref = zray.put(np.ones(8 * MB, "u1"))
     zray.get(keeper.keep.remote(ref), timeout=20)
     del ref
-    give_back()
+    probes.release_cached_memory()
     assert store()["used_bytes"] >= 8 * MB
     zray.get(keeper.drop.remote(), timeout=20)
     wait_until(lambda: store()["used_bytes"] == 0, what="the actor's array to be given back")
@@ -185,7 +184,7 @@ def test_an_actor_that_holds_an_array_holds_its_memory_until_it_drops_it():
 def test_a_killed_worker_gives_back_what_it_held():
     keeper = Keeper.remote()
     zray.get(keeper.keep.remote(zray.put(np.ones(8 * MB, "u1"))), timeout=20)
-    give_back()
+    probes.release_cached_memory()
     assert store()["used_bytes"] >= 8 * MB
     zray.kill(keeper)
     wait_until(lambda: store()["used_bytes"] == 0, what="the dead actor's memory")

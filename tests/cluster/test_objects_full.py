@@ -16,16 +16,11 @@ import psutil
 import pytest
 
 import zray
-from tests.cluster.observing import (
-    ask,
-    give_back,
-    node_pid,
-    store,
-    wait_for_empty_store,
-    worker_pids,
-)
+from tests import probes
+from tests.cluster.observing import node_pid, store, wait_for_empty_store, worker_pids
 from tests.waiting import wait_until
 from zray.errors import ObjectStoreFullError, OutOfDiskError
+from zray.state import ask
 from zray.store import memfd
 
 MB = 1 << 20
@@ -349,7 +344,7 @@ def test_the_node_keeps_no_descriptor_and_no_disk_of_what_was_spilled(own_node):
             os.fsync(file.fileno())
     assert disk_bytes() > 90 * MB
     del refs
-    give_back()
+    probes.release_cached_memory()
     wait_until(lambda: disk_bytes() < MB, what="disk to be given back")
     wait_until(lambda: process.num_fds() <= before + 2, what="descriptors to be closed")
 

@@ -21,18 +21,15 @@ pytestmark = pytest.mark.skipif(
 )
 
 PROGRAM = """
-import errno, os
+import ctypes, errno, os
 import numpy as np
 import zray
-from zray._syscalls import memfd_create, pidfd_open
 
-for call in (lambda: memfd_create("x", 0), lambda: pidfd_open(os.getpid())):
-    try:
-        call()
-    except OSError as error:
-        assert error.errno == errno.ENOSYS
-    else:
-        raise AssertionError("this kernel is a new one")
+libc = ctypes.CDLL(None, use_errno=True)
+PIDFD_OPEN = 434
+for call in (lambda: libc.memfd_create(b"x", 0), lambda: libc.syscall(PIDFD_OPEN, os.getpid(), 0)):
+    assert call() == -1, "this kernel is a new one"
+    assert ctypes.get_errno() == errno.ENOSYS
 
 @zray.remote
 class Total:

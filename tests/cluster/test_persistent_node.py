@@ -215,12 +215,9 @@ def test_a_detached_actor_outlives_its_driver_with_its_state(place: Place) -> No
 
 KV = """
     import sys, zray
-    from zray import current
-    from zray.protocol import messages
+    from zray.util import kv
     zray.init()
 
-    def kv(op, *arguments):
-        return current.runtime().request(messages.KV, op, list(arguments))
 """
 
 
@@ -253,7 +250,7 @@ def test_tables_survive_the_node(place: Place, end: str) -> None:
 
     actor = Actor.options(name="name", lifetime="detached", namespace="n").remote()
     zray.get(actor.call.remote())
-    kv("put", "space", b"key", b"value", True)
+    kv.put(b"key", b"value", namespace="space")
     """
     )
     wait_until(lambda: _ends(place) == ["succeeded"])  # Its exit status says so, a moment later.
@@ -267,7 +264,7 @@ def test_tables_survive_the_node(place: Place, end: str) -> None:
     out = place.drive(
         KV
         + """
-    print(kv("get", "space", b"key"))
+    print(kv.get(b"key", namespace="space"))
 
     @zray.remote(num_cpus=0)
     class Actor:

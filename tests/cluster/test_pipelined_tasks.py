@@ -6,6 +6,7 @@ import time
 import pytest
 
 import zray
+from tests import probes
 from tests.waiting import wait_until
 from zray import _global_state
 
@@ -46,7 +47,7 @@ def one_by_one(*calls):
     refs = []
     for value, does in enumerate(calls):
         refs.append(step.remote(value, does))
-        _global_state.runtime().flush()
+        probes.flush()
     return refs
 
 

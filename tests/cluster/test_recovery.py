@@ -14,10 +14,11 @@ import pytest
 from numpy.random import rand
 
 import zray
-from tests.cluster.observing import ask, keep_printed
+from tests.cluster.observing import keep_printed
 from tests.waiting import wait_until
 from zray import _global_state
 from zray.errors import ActorDiedError, OptionError, ReplayError, WorkerCrashedError
+from zray.state import ask
 
 
 @zray.remote(recovery="replay")

@@ -7,9 +7,7 @@ import numpy as np
 import pytest
 
 import zray
-from tests.cluster.observing import wait_for_empty_store
-from zray.cli.lineage import lineage_of
-from zray.state import ask
+from tests.cluster.observing import lineage, wait_for_empty_store
 
 pytestmark = [
     pytest.mark.node(object_store_memory=512 << 20),
@@ -106,5 +104,4 @@ def test_the_lineage_names_the_ref_and_not_the_slab():
     ref = zray.put(np.ones(NUMBERS))
     made = total.remote(ref, np.ones(NUMBERS))
     zray.get(made)
-    found = lineage_of(ask, made.hex())
-    assert [other for _label, other in found.steps[found.root].links] == [ref.id]
+    assert [link["to"] for link in lineage(made.hex())["root"]["links"]] == [ref.hex()]

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 import zray
-from zray import _global_state
+from tests import probes
+from tests.cluster.nodes import COMMAND
 
 CLASS = """
 class Counter:
@@ -34,12 +35,12 @@ def counter(node, tmp_path_factory):
 
 
 def replay(*arguments):
-    command = [sys.executable, "-m", "zray.cli", "replay", *map(str, arguments)]
+    command = [*COMMAND, "replay", *map(str, arguments)]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
 def test_each_call_is_shown_with_what_came_of_it(counter):
-    found = replay("counter", "--dir", _global_state.runtime().directory, "--to", 4)
+    found = replay("counter", "--dir", probes.node_directory(), "--to", 4)
     assert found.returncode == 0, found.stderr
     *calls, state = found.stdout.splitlines()
     assert calls[0].split() == ["0", "__init__(10)", "->", "None"]
@@ -49,7 +50,7 @@ def test_each_call_is_shown_with_what_came_of_it(counter):
 
 def test_changed_code_is_held_against_an_exported_journal(counter, tmp_path):
     exported, changed = tmp_path / "counter.journal", tmp_path / "changed.py"
-    found = replay("counter", "--dir", _global_state.runtime().directory, "--export", exported)
+    found = replay("counter", "--dir", probes.node_directory(), "--export", exported)
     assert found.returncode == 0, found.stderr
     same = replay(exported, "--diff", f"{counter[1]}:Counter")
     assert same.returncode == 0, same.stdout + same.stderr
@@ -61,7 +62,7 @@ def test_changed_code_is_held_against_an_exported_journal(counter, tmp_path):
 
 
 def test_who_has_no_journal_is_named(node):
-    found = replay("nobody", "--dir", _global_state.runtime().directory)
+    found = replay("nobody", "--dir", probes.node_directory())
     assert found.returncode == 2
     assert "nobody: no actor with a journal is named so here" in found.stderr
 

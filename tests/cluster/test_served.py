@@ -17,20 +17,20 @@ import numpy as np
 import pytest
 
 import zray
+from tests import probes
 from tests.cluster.nodes import Place
 from tests.cluster.serving import NAMESPACE, Program
 from tests.waiting import wait_until
 from zray import _global_state, errors
-from zray._global_state import Context
 from zray.util import state
 
 SERVE = "embedded.serve('prices', Prices()) and None"
 
 
 @pytest.fixture
-def program(node: Context) -> Iterator[Program]:
+def program(node: Any) -> Iterator[Program]:
     """Start a program that serves "prices"."""
-    made = Program(_global_state.runtime().directory)
+    made = Program(probes.node_directory())
     assert made.do(SERVE) == "None"
     yield made
     made.close()
@@ -98,7 +98,7 @@ def test_a_served_actor_ends_with_its_program_and_callers_hear_so(
         with pytest.raises(errors.ActorDiedError, match=reason) as raised:
             got(ref)
         assert "worker" not in str(raised.value)
-    again = Program(_global_state.runtime().directory)
+    again = Program(probes.node_directory())
     try:
         assert again.do(SERVE) == "None", "its name is free"
         found = zray.get_actor("prices", namespace=NAMESPACE)

@@ -10,9 +10,13 @@ import pytest
 import zray
 from zray.errors import GcsError, OptionError
 from zray.protocol import messages
-from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX, KV_VALUE_BYTES_MAX, OPTION_BYTES_MAX
+from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 from zray.util import kv
 from zray.util.placement_group import placement_group
+
+# Limits from docs/reference/limits.md.
+KV_VALUE_BYTES_MAX = 64 << 20
+OPTION_BYTES_MAX = 16 << 20
 
 pytestmark = pytest.mark.usefixtures("node")
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import zray
+from tests import probes
 from tests.cluster.observing import keep_printed
 from tests.waiting import wait_until
 from zray import errors
@@ -86,7 +87,7 @@ def test_an_actor_is_restarting_until_its_constructor_has_ended(tmp_path: Path) 
     zray.kill(writer, no_restart=False)
 
     def row() -> Any:
-        return state.get_actor(writer._actor_id.hex())
+        return state.get_actor(probes.actor_id(writer))
 
     wait_until(lambda: row()["num_restarts"] == 1 and row()["worker_id"], 30)
     assert row()["state"] == "RESTARTING"

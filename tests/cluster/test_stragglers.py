@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -20,9 +19,10 @@ import psutil
 import pytest
 
 import zray
-from tests.cluster.observing import ask, wait_for_empty_store
+from tests.cluster.nodes import COMMAND
+from tests.cluster.observing import wait_for_empty_store
 from tests.waiting import wait_until
-from zray._global_state import Context
+from zray.state import ask
 
 TASK_S = 0.005
 LONG_TASK_S = 0.1
@@ -83,7 +83,7 @@ def wait_until_idle() -> None:
 
 @pytest.mark.parametrize("function", [small, large, two], ids=["small", "large", "two"])
 def test_a_task_whose_worker_stands_still_ends_elsewhere(
-    own_node: Context, tmp_path: Path, function: Any
+    own_node: Any, tmp_path: Path, function: Any
 ) -> None:
     for _ in range(KNOWN):
         function.remote("")
@@ -102,7 +102,7 @@ def test_a_task_whose_worker_stands_still_ends_elsewhere(
 
 
 def test_what_the_slower_run_makes_when_nobody_expects_it_any_more_makes_room(
-    own_node: Context, tmp_path: Path
+    own_node: Any, tmp_path: Path
 ) -> None:
     zray.get([large.remote("") for _ in range(KNOWN)], timeout=20)
     marker = tmp_path / "stopped"
@@ -113,7 +113,7 @@ def test_what_the_slower_run_makes_when_nobody_expects_it_any_more_makes_room(
     wait_for_empty_store()
 
 
-def test_an_item_of_a_map_runs_twice_like_any_task(own_node: Context, tmp_path: Path) -> None:
+def test_an_item_of_a_map_runs_twice_like_any_task(own_node: Any, tmp_path: Path) -> None:
     zray.get(small.map([""] * KNOWN))
     marker = tmp_path / "stopped"
     items = [str(marker) if number == 30 else "" for number in range(60)]
@@ -122,13 +122,13 @@ def test_an_item_of_a_map_runs_twice_like_any_task(own_node: Context, tmp_path: 
     wait_until_idle()
 
 
-def test_people_see_what_ran_twice(own_node: Context, tmp_path: Path) -> None:
+def test_people_see_what_ran_twice(own_node: Any, tmp_path: Path) -> None:
     zray.get([small.remote("") for _ in range(KNOWN)])
     marker = tmp_path / "stopped"
     assert zray.get(small.remote(str(marker)), timeout=20) == 7
     names = {span["name"] for span in zray.timeline()}
     assert "small (second run)" in names
-    command = [sys.executable, "-m", "zray.cli", "status", "--dir", own_node.address]
+    command = [*COMMAND, "status", "--dir", own_node.address]
     shown = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
     assert "second runs" in shown
     counts = ask("status")["scheduler"]["second_runs"]
@@ -138,9 +138,7 @@ def test_people_see_what_ran_twice(own_node: Context, tmp_path: Path) -> None:
 
 
 @pytest.mark.node(num_cpus=4)
-def test_one_slow_worker_of_four_does_not_hold_up_the_others(
-    own_node: Context, tmp_path: Path
-) -> None:
+def test_one_slow_worker_of_four_does_not_hold_up_the_others(own_node: Any, tmp_path: Path) -> None:
     """Alone, its last task would take twenty times as long as any other."""
 
     @zray.remote(speculate=True)

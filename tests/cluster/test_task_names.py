@@ -15,12 +15,11 @@ import numpy as np
 import pytest
 
 import zray
+from tests.cluster.observing import lineage
 from tests.cluster.programs import double, wait_for
 from tests.waiting import wait_until
 from zray import _global_state, errors
 from zray.actors.methods.instance import METHODS_KEPT_MAX
-from zray.cli.lineage import lineage_of
-from zray.state import ask
 from zray.util import state
 
 pytestmark = pytest.mark.usefixtures("node")
@@ -144,10 +143,9 @@ def test_each_has_one_event_and_its_lineage() -> None:
     own = {ref.hex() for ref in refs}
     spans = [each for each in zray.timeline() if each.get("args", {}).get("task") in own]
     assert sorted(each["name"] for each in spans) == sorted(f"event {i}" for i in range(50))
-    found = lineage_of(ask, refs[-1].hex())
-    step = found.steps[found.root]
-    assert step.name == "event 49"
-    assert {other.hex() for _how, other in step.links} == {value.hex(), inside.hex()}
+    step = lineage(refs[-1].hex())["root"]
+    assert step["name"] == "event 49"
+    assert {link["to"] for link in step["links"]} == {value.hex(), inside.hex()}
 
 
 @zray.remote

@@ -11,12 +11,13 @@ import re
 import pytest
 
 from tests.cluster.nodes import Place
+from tests.house.sources import ROOT
 
 HEAD = """
 import asyncio, os, time
 import zray
 from zray.util.actor_pool import ActorPool
-from zray.util.completion import as_completed
+from zray.util import as_completed
 from zray.util.multiprocessing import Pool
 
 zray.init(num_cpus=2)
@@ -104,14 +105,15 @@ refs.append(quits.__ray_terminate__.remote())
 zray.wait(refs[-1:])
 del refs, generator
 """
-END = """
-from zray._global_state import runtime
+END = f"""
+import sys
+sys.path.append({str(ROOT)!r})
+from tests import probes
 
-session = runtime().session
-while session.tasks.batches or session.actors.by_number:
+while probes.has_pending_calls():
     time.sleep(0.05)
 begun = time.monotonic()
-while session.references.actors and time.monotonic() < begun + 3:
+while probes.has_actor_references() and time.monotonic() < begun + 3:
     time.sleep(0.05)  # One may be about to fail.
 time.sleep(0.5)  # Workers have something to tell, perhaps.
 zray.shutdown()

@@ -15,7 +15,6 @@ import pytest
 import zray
 from tests.cluster.programs import PAUSE_S
 from tests.waiting import wait_until
-from zray._global_state import runtime
 from zray.util import ActorPool, as_completed, map_unordered
 from zray.util.queue import Empty, Full, Queue
 
@@ -371,4 +370,4 @@ def test_names_of_ray_that_are_missing_say_why():
         _ = zray.util.accelerators
     with pytest.raises(AttributeError):
         zray.util.no_such_name
-    assert runtime().node_died is None
+    assert all(row["Alive"] for row in zray.nodes())

@@ -18,7 +18,11 @@ import zray
 from tests.cluster.interrupting import calling_everywhere
 from tests.cluster.observing import store
 from zray import _global_state
-from zray.protocol.limits import INLINE_BYTES_MAX, SLAB_PART_BYTES_MAX, SLAB_PART_BYTES_MIN
+
+# Limits from docs/reference/limits.md.
+INLINE_BYTES_MAX = 64 << 10
+SLAB_PART_BYTES_MIN = 8 << 10
+SLAB_PART_BYTES_MAX = 256 << 10
 
 pytestmark = [
     pytest.mark.node(object_store_memory=256 << 20),

@@ -71,7 +71,7 @@ def test_an_actor_that_exits_without_one_does_not_restart(kind):
 
 
 @pytest.mark.parametrize("how", ["exit_actor", "sys.exit"])
-def test_an_actor_ends_itself_although_its_method_catches_that(kind, how):
+def test_an_actor_ends_itself_although_its_method_catches_that(kind, how, request):
     class Catches(kind.__wrapped__):
         def end(self):
             try:
@@ -81,8 +81,8 @@ def test_an_actor_ends_itself_although_its_method_catches_that(kind, how):
             except BaseException:
                 return "still here"
 
-    actor = kind.options(max_restarts=0)
-    actor = ray.remote(Catches).options(max_concurrency=actor._options.max_concurrency).remote()
+    _cls, options = KINDS[request.node.callspec.params["kind"]]
+    actor = ray.remote(Catches).options(**options).remote()
     with pytest.raises(ray.exceptions.ActorDiedError, match="ended itself"):
         ray.get(actor.end.remote(), timeout=20)
     with pytest.raises(ray.exceptions.ActorDiedError):

@@ -20,7 +20,7 @@ import pytest
 import zray
 from tests.faults.injection import Faults
 from tests.leaks import Snapshot, command_of
-from tests.multinode.gcs_processes import gcs_pid
+from tests.probes import gcs_pid
 from tests.waiting import wait_until
 from zray.testing import Cluster, TestNode
 from zray.util import kv

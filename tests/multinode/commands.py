@@ -1,21 +1,18 @@
-"""Commands of zray-node, run in the test's own process: a new one takes a second to begin.
-
-What    printed() runs one as people type it, and returns what it prints with --json.
-Never   starts a process.
-"""
+"""Runs zray-node commands and parses their JSON output."""
 
 from __future__ import annotations
 
 import json
+import subprocess
 from typing import Any
 
-from typer.testing import CliRunner
-
-from zray.cli.commands import app
+from tests.cluster.nodes import COMMAND
 
 
 def printed(*command: str) -> Any:
     """Return what a command prints; it has to succeed."""
-    done = CliRunner().invoke(app, [*command, "--json"])
-    assert done.exit_code == 0, f"{done.output}{done.exception!r}"
+    done = subprocess.run(
+        [*COMMAND, *command, "--json"], capture_output=True, text=True, timeout=60, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
     return json.loads(done.stdout)

@@ -13,7 +13,7 @@ import numpy as np
 
 import zray
 from tests.waiting import wait_until
-from zray.launch.admin_client import Observer
+from zray.state import ask
 from zray.testing import Cluster, TestNode
 
 MB = 1 << 20
@@ -58,11 +58,7 @@ def at(thing: Any, name: str) -> Any:
 
 
 def asked(node: TestNode, what: str) -> Any:
-    observer = Observer(node.directory)
-    try:
-        return observer.ask(what)
-    finally:
-        observer.close()
+    return ask(what, address=node.directory)
 
 
 def received(node: TestNode) -> int:

@@ -7,6 +7,8 @@ Never   sleeps but inside tasks.
 
 from __future__ import annotations
 
+import os
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -54,7 +56,7 @@ def test_what_runs_and_waits_there_fails_with_the_nodes_name(
     if way == "killed":
         cluster.kill_node(victim)
     else:
-        victim._process.terminate()
+        os.kill(victim.pid, signal.SIGTERM)
     for ref in running:
         with pytest.raises(WorkerCrashedError, match=name):
             zray.get(ref, timeout=30)

@@ -15,8 +15,8 @@ import pytest
 
 import zray
 from tests.cluster.nodes import Place
-from tests.multinode.gcs_processes import gcs_pid
 from tests.multinode.test_voters import SMALL, Counter, roles, start
+from tests.probes import gcs_pid
 from tests.waiting import wait_until
 from zray.util import kv
 

@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import threading
 from pathlib import Path
 
 import pytest
 
 import zray
+from tests.cluster.nodes import COMMAND
 from tests.waiting import wait_until
 from zray.cluster_utils import Cluster
-from zray.launch import node_address
 
 
 @zray.remote(resources={"far": 1}, max_retries=0)
@@ -33,7 +34,8 @@ def test_a_cluster_of_rays_tests_is_found_and_loses_nodes_at_once(
         node = cluster.add_node(num_cpus=1)
         with zray.init(address="auto") as context:
             assert context.node_id == node.node_id
-            assert not node_address.remembered_all(), "other programs would connect to it"
+            status = subprocess.run([*COMMAND, "status"], capture_output=True, check=False)
+            assert status.returncode == 3, "other programs would connect to it"
             other = cluster.add_node(num_cpus=1, resources={"far": 1})
             ref = waits.remote()
             wait_until(lambda: "far" not in zray.available_resources())

@@ -19,7 +19,7 @@ import pytest
 import zray
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, ClusterError, WorkerCrashedError
-from zray.launch.admin_client import Observer
+from zray.state import ask
 from zray.testing import Cluster, TestNode
 from zray.util.state import why
 
@@ -54,8 +54,7 @@ def begun(folder: Path) -> set[int]:
 
 
 def status(node: TestNode) -> dict[str, Any]:
-    with Observer(node.directory) as observer:
-        found: dict[str, Any] = observer.ask("status")
+    found: dict[str, Any] = ask("status", address=node.directory)
     return found
 
 
@@ -224,8 +223,7 @@ def test_idle_workers_of_a_job_end_with_it_on_every_node(three: Cluster) -> None
     def served() -> int:
         count = 0
         for node in three.nodes:
-            with Observer(node.directory) as observer:
-                count += sum(bool(row.get("job")) for row in observer.ask("workers"))
+            count += sum(bool(row.get("job")) for row in ask("workers", address=node.directory))
         return count
 
     zray.shutdown()

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 import zray
+from tests.cluster.nodes import COMMAND, exit_code
 from tests.multinode.objects import MB, asked, at, ones
 from tests.waiting import wait_until
 from zray.testing import Cluster, TestNode
@@ -56,7 +57,7 @@ def as_class(decorated: Any) -> Any:
 
 
 def drain(here: TestNode, node: TestNode, *more: str) -> tuple[int, dict[str, Any]]:
-    command = [sys.executable, "-m", "zray.cli", "drain", node.node_id, "--dir", here.directory]
+    command = [*COMMAND, "drain", node.node_id, "--dir", here.directory]
     done = subprocess.run(
         [*command, "--json", *more], capture_output=True, text=True, timeout=60, check=False
     )
@@ -85,14 +86,13 @@ def test_tasks_end_actors_move_and_sole_copies_stay(cluster: Cluster, tmp_path: 
         zray.wait([made, inside], num_returns=2, timeout=30, fetch_local=False)
         running = at(waits_for, "second").remote(str(tmp_path / "end"))
         wait_until(lambda: len(asked(second, "workers")) >= 2, 10, what="the task to run there")
-        leaving = subprocess.Popen(
-            [sys.executable, "-m", "zray.cli", "drain", second.node_id, "--dir", first.directory]
-        )
+        leaving = subprocess.Popen([*COMMAND, "drain", second.node_id, "--dir", first.directory])
         wait_until(lambda: is_leaving(second), 10, what="the node to be leaving")
         (tmp_path / "end").touch()
         assert zray.get(running, timeout=30) == second.node_id
         assert leaving.wait(30) == 0
-        assert second._process.wait(10) == 0
+        wait_until(lambda: exit_code(second.pid) is not None, 10)
+        assert exit_code(second.pid) == 0
         assert zray.get(moves.node.remote(), timeout=30) in (first.node_id, third.node_id)
         assert zray.get(made, timeout=30).sum() == 8 * MB
         inner, _array = zray.get(inside, timeout=30)
@@ -131,9 +131,7 @@ def test_a_node_that_leaves_is_given_nothing_more(cluster: Cluster) -> None:
     second = cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):
         with _Connected(second):
-            leaving = subprocess.Popen(
-                [sys.executable, "-m", "zray.cli", "drain", "self", "--dir", second.directory]
-            )
+            leaving = subprocess.Popen([*COMMAND, "drain", "self", "--dir", second.directory])
             wait_until(lambda: is_leaving(second), 10, what="the node to be leaving")
             found = zray.get([at_any.remote() for _ in range(20)], timeout=60)
             assert set(found) == {first.node_id}

@@ -22,15 +22,16 @@ import psutil
 import pytest
 
 import zray
-from tests.cluster.nodes import Place
-from tests.multinode.gcs_processes import gcs_pid
+from tests.cluster.nodes import Place, exit_code
+from tests.probes import gcs_pid
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, NameTakenError
 from zray.launch import nodes
-from zray.launch.admin_client import Observer
-from zray.protocol.limits import INLINE_BYTES_MAX
+from zray.state import ask
 from zray.testing import Cluster, TestNode
 from zray.util import kv, list_named_actors
+
+INLINE_BYTES_MAX = 64 << 10  # From docs/reference/limits.md.
 
 STEP_S = 0.01
 HERE = textwrap.dedent(
@@ -63,7 +64,6 @@ def on(node: TestNode, program: str) -> str:
     """Run a program as a driver of another node; returns the last line it prints."""
     done = subprocess.run(
         [sys.executable, "-c", HERE + textwrap.dedent(program), node.directory],
-        env=nodes.package_environment(),
         capture_output=True,
         text=True,
         timeout=60,
@@ -85,8 +85,7 @@ def log(node: TestNode) -> str:
 
 
 def known_to(node: TestNode) -> int:
-    with Observer(node.directory) as observer:
-        return int(observer.ask("cluster")["nodes"])
+    return int(ask("cluster", address=node.directory)["nodes"])
 
 
 @pytest.fixture
@@ -258,7 +257,7 @@ def test_a_node_that_stands_still_is_dead_within_three_seconds_and_comes_back_as
     wait_until(lambda: still.node_id != before, 15)
     pair.wait_for_nodes(3, timeout_s=15)
     assert "to the rest of the cluster it is dead" in log(still)
-    assert still._process.poll() is None, "it is the same process"
+    assert exit_code(still.pid) is None, "it is the same process"
     assert still.address == address
     assert on(still, program) == "True"
     living = {row["NodeID"]: row["Alive"] for row in zray.nodes()}
@@ -297,6 +296,5 @@ def test_a_node_whose_head_stays_away_gives_up_and_joins_the_next_one(
     assert other.poll() is None
     again = json.loads((folders[1] / "node.json").read_text())["node"]
     start_head()
-    with Observer(str(folders[1])) as observer:
-        wait_until(lambda: observer.ask("cluster")["nodes"] == 2, 20)
+    wait_until(lambda: ask("cluster", address=str(folders[1]))["nodes"] == 2, 20)
     assert node_id() == again, "nothing of it had to end a second time"

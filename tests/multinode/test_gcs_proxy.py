@@ -9,24 +9,22 @@ from __future__ import annotations
 
 import contextlib
 import os
-import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
+import psutil
 import pytest
 
 import zray
 from tests.cluster.nodes import Place
 from tests.multinode.forwarder import Forwarder, free_port
-from tests.multinode.gcs_processes import gcs_pid
 from tests.multinode.test_gcs import kill_gcs, known_to, log, on
+from tests.probes import gcs_pid
 from tests.waiting import wait_until
-from zray.launch import nodes
-from zray.launch.admin_client import Observer
+from zray.state import ask
 from zray.testing import Cluster
 from zray.util import kv, list_named_actors
 
@@ -103,7 +101,7 @@ class Pair:
     """Of the node."""
     head: str
     node: str
-    process: subprocess.Popen[Any]
+    process: psutil.Process
 
     def log(self, directory: str) -> str:
         return Path(directory, "node.log").read_text()
@@ -112,8 +110,8 @@ class Pair:
         found = []
         for directory in (self.head, self.node):
             # One that begins another life is not there for a moment.
-            with contextlib.suppress(zray.errors.ClusterError), Observer(directory) as observer:
-                found.append(int(observer.ask("cluster")["nodes"]))
+            with contextlib.suppress(zray.errors.ClusterError):
+                found.append(int(ask("cluster", address=directory)["nodes"]))
         return found
 
 
@@ -121,22 +119,19 @@ class Pair:
 def pair(place: Place) -> Iterator[Pair]:
     ports = [free_port(), free_port()]
     with Forwarder(ports[0]) as forwarder, Forwarder(ports[1]) as back:
-        clusters: list[dict[str, Any]] = [
-            {"head": True, "port": ports[0], "advertise": forwarder.address},
-            {"join": [f"tcp://{forwarder.address}"], "port": ports[1], "advertise": back.address},
-        ]
-        folders, started = [], []
-        for name, cluster in zip(("head", "node"), clusters, strict=True):
-            folders.append(place.folder / name)
-            folders[-1].mkdir(mode=0o700)
-            settings = {"num_cpus": 1, "parent": os.getpid(), "cluster": cluster}
-            started.append(nodes.launch_node(str(folders[-1]), settings))
-            place.children.append(started[-1])  # type: ignore[arg-type]
-        yield Pair(forwarder, back, str(folders[0]), str(folders[1]), started[1])
+        roles = {
+            "head": ("--head", "--advertise", forwarder.address),
+            "node": ("--join", forwarder.address, "--advertise", back.address),
+        }
+        reports = []
+        for (name, role), port in zip(roles.items(), ports, strict=True):
+            options = ("--dir", str(place.folder / name), "--port", str(port), "--keys", "none")
+            reports.append(place.start(*options, "--num-cpus", "1", *role))
+        head, node = (report["directory"] for report in reports)
+        yield Pair(forwarder, back, head, node, psutil.Process(reports[1]["pid"]))
         zray.shutdown()
-        for process in reversed(started):
-            process.terminate()
-            process.wait(20)
+        for directory in (node, head):
+            place.run("stop", "--dir", directory)
 
 
 def test_commands_under_way_happen_once_though_the_gcs_is_killed(
@@ -170,7 +165,7 @@ def test_a_session_outlives_the_link_to_the_head(
     assert min(took) < 0.9, "the head is dialled at once, and what was lost is sent again"
     assert "its connection ended" in pair.log(pair.node)
     wait_until(lambda: pair.nodes() == [2, 2])
-    assert pair.process.poll() is None
+    assert pair.process.status() != psutil.STATUS_ZOMBIE
 
 
 def test_a_cable_that_is_pulled_for_a_moment_costs_that_moment(
@@ -194,8 +189,7 @@ def test_a_node_that_was_declared_dead_hears_so_when_the_way_is_open_again(pair:
     for forwarder in (pair.forwarder, pair.back):
         forwarder.deaf()
     began = time.monotonic()
-    with Observer(pair.head) as observer:
-        wait_until(lambda: observer.ask("cluster")["nodes"] == 1, 5)
+    wait_until(lambda: ask("cluster", address=pair.head)["nodes"] == 1, 5)
     assert time.monotonic() - began < 3.5
     for forwarder in (pair.forwarder, pair.back):
         forwarder.hear()

@@ -16,8 +16,8 @@ from typing import Any
 import zray
 from tests.multinode.commands import printed
 from tests.waiting import wait_until
-from zray.launch.admin_client import Observer
 from zray.net.curve import ClusterKeys, Role
+from zray.state import ask
 from zray.testing import Cluster, TestNode
 
 
@@ -40,8 +40,7 @@ def change_keys(*arguments: str) -> Any:
 
 
 def _version(node: TestNode) -> int:
-    with Observer(node.directory) as observer:
-        return int(observer.ask("cluster")["security"]["roster_version"])
+    return int(ask("cluster", address=node.directory)["security"]["roster_version"])
 
 
 def _await_version(cluster: Cluster, head: ClusterKeys) -> None:
@@ -68,7 +67,7 @@ def says(node: Any, text: str) -> bool:
 def test_all_keys_rotate_and_nobody_notices(cluster: Cluster) -> None:
     cluster.add_node()
     other = cluster.add_node(resources={"far": 1})
-    folder = str(cluster._keys)
+    folder = str(cluster.keys)
     head = ClusterKeys.load(folder)
     first = head.pair(Role.NODE).public
     with zray.init(cluster.address):
@@ -113,7 +112,7 @@ def test_one_node_is_shut_out_and_the_others_go_on(cluster: Cluster) -> None:
     cluster.add_node()
     lost = cluster.add_node(resources={"lost": 1})
     cluster.add_node(resources={"kept": 1})
-    folder = str(cluster._keys)
+    folder = str(cluster.keys)
     with zray.init(cluster.address):
         counter = as_class(Counter).options(resources={"kept": 1}).remote()
         gone = as_class(Counter).options(resources={"lost": 1}).remote()
@@ -132,8 +131,7 @@ def test_one_node_is_shut_out_and_the_others_go_on(cluster: Cluster) -> None:
         refused = ("refused_connections", "refused_bulk_connections")
 
         def is_kept_out() -> bool:
-            with Observer(others[0].directory) as observer:
-                found = observer.ask("cluster")["security"]
+            found = ask("cluster", address=others[0].directory)["security"]
             return any(found[each].get("key that counts no more", 0) for each in refused)
 
         wait_until(is_kept_out, 30, what="its attempts to come back")

@@ -9,11 +9,9 @@ from __future__ import annotations
 from typing import Any
 
 import zray
+from tests.cluster.observing import lineage as lineage_steps
 from tests.multinode.objects import asked, at
 from tests.waiting import wait_until
-from zray.cli.lineage import lineage_of
-from zray.cli.lineage_graph import BY
-from zray.state import ask
 from zray.testing import Cluster, TestNode
 
 
@@ -66,15 +64,14 @@ def test_how_an_object_of_a_dead_node_came_to_be_is_read_from_a_copy(cluster: Cl
         call = submitter.last_of.remote(20)
         leaf_of = zray.get(call, timeout=60)
         assert leaf_of.startswith(second.node_id[:8])
-        before = lineage_of(ask, leaf_of)
-        assert before.steps[before.root].links == [(BY, bytes.fromhex(call.hex()))]
+        links = [{"how": "submitted by", "to": call.hex()}]
+        assert lineage_steps(leaf_of)["root"]["links"] == links
         wait_until(lambda: is_copied(second, first), 10, what="a copy of it")
         cluster.kill_node(second)
         cluster.wait_for_nodes(1)
-        after = lineage_of(ask, leaf_of)
-        step = after.steps[after.root]
-        assert (step.kind, step.name) == ("task", "leaf")
-        assert step.links == [(BY, bytes.fromhex(call.hex()))]
+        step = lineage_steps(leaf_of)["root"]
+        assert (step["kind"], step["name"]) == ("task", "leaf")
+        assert step["links"] == links
 
 
 def test_the_copy_of_a_dead_node_is_sealed_and_one_is_made_elsewhere(cluster: Cluster) -> None:

@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 import zray
-from tests.multinode.gcs_processes import gcs_pid
 from tests.multinode.test_gcs import kill_gcs
+from tests.probes import gcs_pid
 from tests.waiting import wait_until
-from zray.launch.admin_client import Observer
+from zray.state import ask
 from zray.testing import Cluster, TestNode
 
 POLL_S = 0.01
@@ -36,8 +36,7 @@ def waits(folder: str) -> str:
 
 def free_cpus(seen_by: TestNode, node: TestNode) -> float:
     """Return the free CPUs of a node as another one has them in its load table."""
-    with Observer(seen_by.directory) as observer:
-        rows: list[dict[str, Any]] = observer.ask("nodes")
+    rows: list[dict[str, Any]] = ask("nodes", address=seen_by.directory)
     (row,) = [row for row in rows if row["NodeID"] == node.node_id]
     return float(row["Available"].get("CPU", 0.0))
 

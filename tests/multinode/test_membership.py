@@ -25,11 +25,11 @@ import psutil
 import pytest
 
 import zray
-from tests.cluster.nodes import Place
-from tests.multinode.gcs_processes import gcs_pid
+from tests.cluster.nodes import Place, exit_code
+from tests.probes import gcs_pid
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, ClusterError
-from zray.launch.admin_client import Observer
+from zray.state import ask
 from zray.testing import Cluster, TestNode
 from zray.util import kv
 
@@ -89,8 +89,8 @@ def kill_gcs(directory: str) -> None:
 
 
 def known_to(node: TestNode) -> int:
-    with contextlib.suppress(ClusterError), Observer(node.directory) as observer:
-        return int(observer.ask("cluster")["nodes"])
+    with contextlib.suppress(ClusterError):
+        return int(ask("cluster", address=node.directory)["nodes"])
     return 0
 
 
@@ -350,4 +350,4 @@ def test_a_node_that_is_told_to_end_between_two_lives_ends(cluster: Cluster) -> 
         wait_until(lambda: known_to(cluster.nodes[0]) == 1, 10)
     wait_until(lambda: "begins another life" in log.read_text(), 10)
     os.kill(node.pid, signal.SIGTERM)
-    wait_until(lambda: node._process.poll() is not None, 20)
+    wait_until(lambda: exit_code(node.pid) is not None, 20)

@@ -15,7 +15,6 @@ import sys
 import pytest
 
 import zray
-from tests.multinode.gcs_processes import gcs_pid
 from tests.multinode.groups import (
     WAIT_S,
     Resident,
@@ -26,6 +25,7 @@ from tests.multinode.groups import (
     nodes_of,
     placed,
 )
+from tests.probes import gcs_pid
 from tests.waiting import wait_until
 from zray.testing import Cluster, TestNode
 from zray.util import (

@@ -19,10 +19,10 @@ import pytest
 import zray
 from tests.cluster.nodes import Place
 from tests.multinode.forwarder import Forwarder, free_port
-from tests.multinode.gcs_processes import gcs_pid
 from tests.multinode.objects import MB, at, ones, total
+from tests.probes import gcs_pid
 from zray.launch import nodes
-from zray.launch.admin_client import Observer
+from zray.state import ask
 from zray.util import kv
 
 START = ("--num-cpus", "1", "--object-store-memory", "100MiB", "--json")
@@ -47,8 +47,7 @@ def start(place: Place, name: str, *arguments: str, **env: str) -> dict[str, Any
 
 
 def about(directory: str) -> dict[str, Any]:
-    with Observer(directory) as observer:
-        found: dict[str, Any] = observer.ask("status")
+    found: dict[str, Any] = ask("status", address=directory)
     return found["cluster"]
 
 

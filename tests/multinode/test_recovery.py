@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 import zray
+from tests import probes
 from tests.waiting import wait_until
 from zray.errors import ReplayError
 from zray.testing import Cluster
@@ -45,7 +46,7 @@ Log: Any = _Log
 
 def host_of(cluster: Cluster, actor: Any) -> Any:
     (row,) = [
-        each for each in zray.util.state.list_actors() if each.actor_id == actor._actor_id.hex()
+        each for each in zray.util.state.list_actors() if each.actor_id == probes.actor_id(actor)
     ]
     return next(each for each in cluster.nodes if each.node_id == row.node_id)
 

@@ -8,7 +8,6 @@ Never   uses keys or the context file of the user.
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import socket
 import sys
@@ -24,13 +23,14 @@ import pytest
 import zray
 from tests.cluster.nodes import Place, line_of
 from tests.leaks import Snapshot, command_of
+from tests.multinode.commands import printed
 from tests.multinode.test_start_join import start
 from tests.waiting import wait_until
 from zray import errors
-from zray.launch.admin_client import Observer
 from zray.net.curve import ClusterKeys
 from zray.protocol.limits import PROTOCOL_VERSION
 from zray.protocol.roles import Role
+from zray.state import ask
 from zray.testing import Cluster
 
 
@@ -64,8 +64,7 @@ def connect(nodes: Cluster) -> Iterator[Callable[..., Any]]:
 
 
 def drivers_elsewhere(cluster: Cluster) -> int:
-    with Observer(cluster.nodes[0].directory) as observer:
-        return int(observer.ask("cluster")["drivers_elsewhere"])
+    return int(ask("cluster", address=cluster.nodes[0].directory)["drivers_elsewhere"])
 
 
 @zray.remote
@@ -303,30 +302,20 @@ def test_what_a_killed_driver_held_is_free_again(place: Place, nodes: Cluster, h
 
 
 @pytest.mark.usefixtures("no_leaks")
-def test_ipv6() -> None:
+def test_ipv6(place: Place) -> None:
     try:
         with socket.socket(socket.AF_INET6) as probe:
             probe.bind(("::1", 0))
     except OSError:
         pytest.skip("this machine has no ::1")
-    with Cluster() as cluster:
-        from zray.launch.nodes import launch_node, new_directory
-
-        assert cluster.keys is not None
-        directory = new_directory()
-        head = {"head": True, "host": "::1", "keys": cluster.keys, "join": []}
-        process = launch_node(directory, {"num_cpus": 1, "cluster": head, "parent": os.getpid()})
-        try:
-            with Observer(directory) as observer:
-                address = observer.ask("cluster")["address"].removeprefix("tcp://")
-            assert address.startswith("[::1]:")
-            with zray.init(f"zray://{address}", keys=cluster.keys):
-                assert zray.get(_identity.remote(5), timeout=30) == 5
-                assert zray.get(_made.remote(1 << 20), timeout=30).nbytes == 8 << 20
-        finally:
-            process.terminate()
-            process.wait(10)
-            shutil.rmtree(directory)
+    keys = str(place.folder / "keys")
+    printed("keygen", "--dir", keys)
+    head = place.start("--head", "--host", "::1", "--keys", keys, "--num-cpus", "1")
+    address = head["address"].removeprefix("tcp://")
+    assert address.startswith("[::1]:")
+    with zray.init(f"zray://{address}", keys=keys):
+        assert zray.get(_identity.remote(5), timeout=30) == 5
+        assert zray.get(_made.remote(1 << 20), timeout=30).nbytes == 8 << 20
 
 
 # -- who cannot connect ----------------------------------------------------------------------------
@@ -367,8 +356,9 @@ def test_no_keys(standing: Cluster, tmp_path: Path) -> None:
 
 
 def test_keys_of_another_cluster(standing: Cluster, tmp_path: Path) -> None:
-    other = ClusterKeys.create(str(tmp_path / "other"))
-    said = refused(address_of(standing), keys=other.directory)
+    other = str(tmp_path / "other")
+    printed("keygen", "--dir", other)
+    said = refused(address_of(standing), keys=other)
     assert "does not let this driver join" in said
     assert "keys of the same cluster" in said
 

@@ -12,15 +12,16 @@ from typing import Any
 import pytest
 
 import zray
+from tests import probes
 from tests.cluster.nodes import Place
 from tests.multinode.members import Member
 from tests.multinode.test_voters import start
 from tests.waiting import wait_until
-from zray.launch.admin_client import Observer
 from zray.net.curve import ClusterKeys
 from zray.protocol.ids import node_id
 from zray.protocol.peer_messages import LINK_HELLO
 from zray.protocol.roles import Role
+from zray.state import ask
 from zray.testing import Cluster
 from zray.util.state import list_actors
 
@@ -35,8 +36,7 @@ Guest: Any = _Guest
 
 
 def is_successor(heir: dict[str, Any], node: dict[str, Any]) -> bool:
-    with Observer(node["directory"]) as observer:
-        return bool(observer.ask("cluster")["successor"] == heir["node"])
+    return bool(ask("cluster", address=node["directory"])["successor"] == heir["node"])
 
 
 def is_alive_at(node_id: str) -> bool:
@@ -60,7 +60,7 @@ def test_a_name_is_found_on_every_node_round_after_round(place: Place) -> None:
         name="guest", namespace="n", lifetime="detached", survives="node", get_if_exists=True
     )
     with zray.init(nodes["other"]["directory"]):
-        actor_id = named.remote()._actor_id
+        actor_id = probes.actor_id(named.remote())
     for home, heir in (("other", "head"), ("head", "other"), ("other", "head")):
         wait_until(partial(is_successor, nodes[heir], nodes[home]), 30)
         with zray.init(nodes[heir]["directory"]):
@@ -72,8 +72,8 @@ def test_a_name_is_found_on_every_node_round_after_round(place: Place) -> None:
         for node in (nodes[heir], nodes[home]):
             with zray.init(node["directory"]):
                 wait_until(lambda: is_alive_at(nodes[heir]["node"]), 30)  # noqa: B023
-                assert zray.get_actor("guest", namespace="n")._actor_id == actor_id
-                assert named.remote()._actor_id == actor_id
+                assert probes.actor_id(zray.get_actor("guest", namespace="n")) == actor_id
+                assert probes.actor_id(named.remote()) == actor_id
                 assert not list_actors(
                     filters=[("state", "=", "DEAD")], raise_on_missing_output=False
                 )

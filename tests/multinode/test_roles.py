@@ -21,12 +21,12 @@ import zray
 from tests.house.sources import ROOT
 from tests.multinode.members import Member
 from tests.waiting import wait_until
-from zray.launch.admin_client import Observer
 from zray.net.curve import ClusterKeys
 from zray.protocol import frames, messages, peer_messages
 from zray.protocol.roles import Role
 from zray.serialization.exceptions import decode_exception
 from zray.serialization.safe_codec import encode_data
+from zray.state import ask
 from zray.testing import Cluster
 
 
@@ -95,8 +95,7 @@ def log_of(cluster: Cluster) -> str:
 
 
 def asked(cluster: Cluster) -> dict[str, Any]:
-    with Observer(cluster.nodes[0].directory) as observer:
-        found: dict[str, Any] = observer.ask("cluster")
+    found: dict[str, Any] = ask("cluster", address=cluster.nodes[0].directory)
     return found
 
 

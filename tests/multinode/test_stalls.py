@@ -15,7 +15,7 @@ import pytest
 
 import zray
 from tests.cluster.nodes import Place
-from tests.multinode.gcs_processes import gcs_pid
+from tests.probes import gcs_pid
 from tests.waiting import wait_until
 
 

@@ -19,7 +19,6 @@ import pytest
 
 from tests.cluster.nodes import Place
 from tests.waiting import wait_until
-from zray.host.node_directory import holder_pid
 
 OPTIONS = ("--object-store-memory", "100MiB", "--json")
 
@@ -101,7 +100,10 @@ def test_nodes_of_one_machine_come_back_in_any_order_with_their_commands(place: 
     second, _third = start(place, *joins), start(place, *joins)
     for node in (head, second):
         os.kill(node["pid"], signal.SIGKILL)
-    wait_until(lambda: not any(holder_pid(node["directory"]) for node in (head, second)))
+    for node in (head, second):
+        wait_until(
+            lambda node=node: place.run("status", "--dir", node["directory"]).returncode == 3
+        )
     assert start(place, *joins)["directory"] == second["directory"]
     again = start(place, "--head", "--num-cpus", "1")
     assert (again["directory"], again["address"]) == (head["directory"], head["address"])

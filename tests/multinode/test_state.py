@@ -10,13 +10,13 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 import time
 from typing import Any
 
 import pytest
 
 import zray
+from tests.cluster.nodes import COMMAND
 from tests.waiting import wait_until
 from zray.testing import Cluster
 from zray.util import state
@@ -253,9 +253,8 @@ def test_the_timeline_has_a_process_for_each_node(two_nodes: Cluster) -> None:
 
 
 def command(*arguments: str) -> subprocess.CompletedProcess[str]:
-    program = "from zray.cli import main; main()"
     return subprocess.run(
-        [sys.executable, "-c", program, *arguments],
+        [*COMMAND, *arguments],
         capture_output=True,
         text=True,
         timeout=60,
@@ -389,13 +388,15 @@ def test_the_largest_objects_come_first_and_processes_say_what_they_use(two_node
     )
 
 
-def test_the_command_line_lists_the_same_rows(two_nodes: Cluster, capsys: Any) -> None:
-    from zray.cli import listing
+def test_the_command_line_lists_the_same_rows(two_nodes: Cluster) -> None:
+    def run(*where: str, as_json: bool, of: str = "nodes") -> subprocess.CompletedProcess[str]:
+        options = [f"--where={each}" for each in where] + ["--json"] * as_json
+        return command("list", of, "--limit=10", "--dir", two_nodes.nodes[0].directory, *options)
 
     def shown(*where: str, as_json: bool, of: str = "nodes") -> str:
-        asked = listing.Asked(of, list(where), 10, detail=False, largest=False)
-        assert listing.show(two_nodes.nodes[0].directory, asked, as_json=as_json) == 0
-        return str(capsys.readouterr().out)
+        done = run(*where, as_json=as_json, of=of)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
 
     nodes = [each.node_id for each in two_nodes.nodes]
     rows = json.loads(shown("state=alive", as_json=True))["rows"]
@@ -403,5 +404,6 @@ def test_the_command_line_lists_the_same_rows(two_nodes: Cluster, capsys: Any) -
     assert json.loads(shown("state!=ALIVE", as_json=True))["rows"] == []
     assert "there are none" in shown("name=no such", as_json=False, of="functions")
     assert "ALIVE" in shown(as_json=False)
-    with pytest.raises(zray.errors.OptionError, match="COLUMN=VALUE"):
-        shown("alive", as_json=False)
+    refused = run("alive", as_json=False)
+    assert refused.returncode == 2
+    assert "COLUMN=VALUE" in refused.stderr

@@ -11,13 +11,13 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from typing import Any
 
 import pytest
 
 import zray
+from tests.cluster.nodes import COMMAND
 from tests.waiting import wait_until
 from zray.testing import Cluster
 from zray.util import state
@@ -32,9 +32,8 @@ def rest(path: str) -> None:
 
 
 def command(*arguments: str) -> subprocess.CompletedProcess[str]:
-    program = "from zray.cli import main; main()"
     return subprocess.run(
-        [sys.executable, "-c", program, *arguments],
+        [*COMMAND, *arguments],
         capture_output=True,
         text=True,
         timeout=60,

@@ -15,12 +15,12 @@ import signal
 from functools import partial
 from typing import Any
 
+from tests import probes
 from tests.multinode.commands import printed
-from tests.multinode.gcs_processes import gcs_pid
 from tests.multinode.test_keys import change_keys, log_of, says
+from tests.probes import gcs_pid
 from tests.waiting import wait_until
 from zray.host import seed_addresses
-from zray.launch.admin_client import Observer
 from zray.net.curve import ClusterKeys
 from zray.testing import Cluster, TestNode
 
@@ -32,14 +32,12 @@ def gcs(at: TestNode, *arguments: str) -> list[dict[str, Any]]:
 
 
 def roles(at: TestNode) -> dict[str, str]:
-    with Observer(at.directory) as observer:
-        return {row["address"]: row["role"] for row in observer.voters()}
+    return {row["address"]: row["role"] for row in probes.voters(at.directory)}
 
 
 def voters(at: TestNode) -> set[str]:
     """Return their ids."""
-    with Observer(at.directory) as observer:
-        return {row["voter_id"] for row in observer.voters()}
+    return {row["voter_id"] for row in probes.voters(at.directory)}
 
 
 def test_tables_and_keys_outlive_the_head(cluster: Cluster) -> None:

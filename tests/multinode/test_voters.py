@@ -18,11 +18,11 @@ from typing import Any
 import pytest
 
 import zray
+from tests import probes
 from tests.cluster.nodes import Place
-from tests.multinode.gcs_processes import gcs_pid
+from tests.probes import gcs_pid
 from tests.waiting import wait_until
 from zray.errors import ClusterError
-from zray.launch.admin_client import Observer
 from zray.util import kv
 
 STEP_S = 0.01
@@ -57,8 +57,8 @@ def start(place: Place, name: str, *options: str) -> dict[str, Any]:
 
 def roles(directory: str) -> dict[str, str]:
     """Return who shares the tables, by address; nothing while nobody answers."""
-    with contextlib.suppress(ClusterError), Observer(directory) as observer:
-        return {row["address"]: row["role"] for row in observer.voters()}
+    with contextlib.suppress(ClusterError):
+        return {row["address"]: row["role"] for row in probes.voters(directory)}
     return {}
 
 

@@ -1,0 +1,74 @@
+"""Observations of a running zray that have no public equivalent.
+
+This adapter is the only module through which the end-to-end tests reach internals. Its functions
+take and return plain values, so a redesign of zray changes their bodies and no test.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from pathlib import Path
+from typing import Any
+
+from zray import _global_state
+from zray.errors import ObjectStoreFullError
+from zray.launch.admin_client import Observer
+from zray.protocol import messages
+from zray.testing import TestNode
+
+
+def voters(directory: str) -> list[dict[str, Any]]:
+    """Return the GCS voters that a node knows. Raises ClusterError if it does not answer."""
+    with Observer(directory) as observer:
+        return observer.voters()
+
+
+def gcs_pid(head: TestNode | str) -> int:
+    """Return the pid of the active GCS process of a node, or of the node in a directory."""
+    directory = head if isinstance(head, str) else head.directory
+    return int(json.loads(Path(directory, "cluster-gcs", "gcs.json").read_text())["pid"])
+
+
+def node_directory() -> str:
+    """Return the directory of this process's node. A zray:// driver has a node of its own."""
+    return _global_state.runtime().directory
+
+
+def actor_id(handle: Any) -> str:
+    """Return an actor's id in hex, without calling the actor."""
+    return str(handle._actor_id.hex())
+
+
+def flush() -> None:
+    """Send the submissions and reference releases that this process has buffered."""
+    _global_state.runtime().flush()
+
+
+def leased_workers() -> int:
+    """Return the number of worker leases that this process holds."""
+    return len(_global_state.runtime().session.tasks.leases.held)
+
+
+def has_pending_calls() -> bool:
+    """Return whether a task or an actor call of this process still lacks its result."""
+    session = _global_state.runtime().session
+    return bool(session.tasks.batches or session.actors.by_number)
+
+
+def has_actor_references() -> bool:
+    """Return whether this process still references an actor."""
+    return bool(_global_state.runtime().session.references.actors)
+
+
+def release_cached_memory() -> None:
+    """Return the store memory that this process caches for reuse."""
+    _global_state.runtime().objects.give_back()
+
+
+def apply_memory_pressure(size_bytes: int) -> None:
+    """Allocate and free store memory, which makes the workers return what they cache."""
+    runtime = _global_state.runtime()
+    with contextlib.suppress(ObjectStoreFullError):
+        offset = runtime.request(messages.ALLOCATE, size_bytes)[0]
+        runtime.call(messages.FREE, [offset])
