@@ -11,7 +11,7 @@ from functools import partial
 
 import msgpack
 
-from tests.cluster.interrupting import interrupted_at, places_of
+from tests.whitebox.cluster.interrupting import interrupted_at, places_of
 from zray.protocol import frames, messages
 from zray.protocol.specs import TaskSpec
 from zray.session.session import Session

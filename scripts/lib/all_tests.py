@@ -26,7 +26,7 @@ COMPUTING = ("actors", "brokers", "property", "sim", "typing")
 """Folders of tests that compute, and hardly wait."""
 _WAITING_AT_ONCE = 2
 _AT_ONCE = 3
-LONG = ("cluster", "differential", "faults", "multinode")
+LONG = ("cluster", "differential", "faults", "multinode", "whitebox")
 """Folders whose tests take long: their parts are small, and come last, so that all end together."""
 _FILES, _FILES_OF_LONG = 40, 6
 """Of a part at most: each costs a second to begin."""

@@ -4,7 +4,6 @@ What    Every argument of the module-level functions, right and wrong; refs of m
         word on itself; the timeline.
 """
 
-import gc
 import json
 import os
 import threading
@@ -16,7 +15,6 @@ import pytest
 import zray
 from tests.cluster.programs import PAUSE_S, Counter, double, wait_for
 from tests.waiting import wait_until
-from zray._global_state import runtime
 
 pytestmark = [
     pytest.mark.usefixtures("node"),
@@ -222,28 +220,6 @@ def test_get_of_a_map_that_is_late_says_how_many_are_missing(tmp_path):
     assert len(zray.get(refs, timeout=20)) == 3
 
 
-def test_a_map_dropped_before_it_is_done_leaves_nothing(tmp_path):
-    current = runtime()
-
-    def holds_nothing():
-        gc.collect()  # An error that a test has caught keeps what stood beside its get.
-        zray.get(double.remote(0))
-        current.flush()
-        return not current.session.results and not current.session.tasks.batches
-
-    wait_until(holds_nothing)
-    refs = wait_for.map([str(tmp_path / "go")] * 8)
-    kept = refs[3]
-    del refs
-    (tmp_path / "go").touch()
-    assert zray.get(kept, timeout=20)
-    del kept
-    refs = double.map(range(10_000))
-    zray.get(refs[5000], timeout=20)
-    del refs
-    wait_until(holds_nothing)
-
-
 def test_parameters_may_have_any_name():
     @zray.remote
     def sent(self, args, kwargs=0, options=0):
@@ -256,18 +232,6 @@ def test_parameters_may_have_any_name():
     assert zray.get(sent.remote(self=1, args=2, kwargs=3, options=4), timeout=20) == (1, 2, 3, 4)
     box = zray.remote(Box).remote()
     assert zray.get(box.sent.remote(self=1, args=2), timeout=20) == (1, 2)
-
-
-def test_ten_thousand_dropped_refs_leave_nothing():
-    current = runtime()
-    refs = [double.remote(i) for i in range(10_000)]
-    del refs
-
-    def holds_nothing():
-        zray.get(double.remote(0))
-        return len(current.session.results) <= 1 and not current.session.references.dropped
-
-    wait_until(holds_nothing)
 
 
 # -- cancel and kill -------------------------------------------------------------------------------
@@ -446,17 +410,6 @@ def test_thirty_two_threads_share_one_session():
         thread.join(50)
     assert not problems
     assert zray.get(counter.add.remote(0)) == 32 * 20
-
-
-def test_a_module_of_zray_never_hides_a_function_of_the_same_name():
-    import zray._decorators
-    import zray._timeline
-    import zray.actor
-
-    assert callable(zray.remote)
-    assert callable(zray.method)
-    assert callable(zray.timeline)
-    assert callable(zray.get_actor)
 
 
 def test_the_timeline_is_a_chrome_trace(tmp_path):

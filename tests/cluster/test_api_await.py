@@ -12,7 +12,6 @@ import pytest
 
 import zray
 from tests.cluster.programs import count_to, double, wait_for
-from zray._global_state import runtime
 
 pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.any_driver]
 
@@ -50,24 +49,6 @@ def test_gather_and_as_completed_take_refs():
         assert isinstance(found[1], KeyError)
         values = [await each for each in asyncio.as_completed([double.remote(i) for i in range(9)])]
         assert sorted(values) == [2 * i for i in range(9)]
-
-    asyncio.run(main())
-
-
-def test_wait_returns_the_refs_themselves(tmp_path):
-    async def main():
-        fast, slow = double.remote(1), wait_for.remote(str(tmp_path / "go"))
-        done, pending = await asyncio.wait([fast, slow], return_when=asyncio.FIRST_COMPLETED)
-        assert done == {fast}
-        assert pending == {slow}
-        done, pending = await asyncio.wait([slow], timeout=0.01)
-        assert not done
-        assert not runtime().session.callbacks, "a wait that is over leaves no callback"
-        (tmp_path / "go").touch()
-        done, pending = await asyncio.wait(pending, timeout=20)
-        assert {ref.result() for ref in done} == {str(tmp_path / "go")}
-        done, _ = await asyncio.wait([fail.remote()], return_when=asyncio.FIRST_EXCEPTION)
-        assert isinstance(done.pop().exception(), KeyError)
 
     asyncio.run(main())
 
@@ -196,17 +177,3 @@ def test_a_loop_that_ran_before_init_uses_zray():
         return await double.remote(21)
 
     assert asyncio.run(main()) == 42
-
-
-def test_a_ref_awaited_again_and_again_keeps_no_wait_that_was_given_up(tmp_path):
-    ref = wait_for.remote(str(tmp_path / "go"))
-
-    async def main():
-        for _ in range(300):
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(ref, 0.0001)
-        assert len(runtime().session.callbacks[ref.key]) <= 65
-        (tmp_path / "go").touch()
-        await asyncio.wait_for(ref, 30)
-
-    asyncio.run(main())

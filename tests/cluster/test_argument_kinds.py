@@ -14,7 +14,6 @@ import pytest
 import zray
 from tests import probes
 from tests.cluster.observing import wait_for_empty_store
-from zray import _global_state
 
 pytestmark = [
     pytest.mark.node(object_store_memory=512 << 20),
@@ -32,11 +31,6 @@ def pick(array, index):
 @zray.remote
 def add(left, right=0, *, more=0):
     return left + right + more
-
-
-@zray.remote
-def joined(left, right):
-    return left + right
 
 
 @zray.remote
@@ -128,18 +122,6 @@ def test_arrays_of_many_calls_arrive_whole_and_may_be_written_to(node):
     found = zray.get([changed.remote(array) for array in arrays])
     assert found == [(i + 1.0) * (PART_BYTES // 8) for i in range(MANY)]
     assert [array[0] for array in arrays] == [float(i) for i in range(MANY)]
-
-
-def test_bytes_and_strings_of_many_tasks_go_together(node, monkeypatch):
-    slab = _global_state.runtime().slab
-    written, write = [], slab.write
-    monkeypatch.setattr(slab, "write", lambda encoded: written.append(1) or write(encoded))
-    values = [bytes([i % 256]) * PART_BYTES for i in range(MANY // 2)]
-    values += [chr(65 + i % 26) * PART_BYTES for i in range(MANY // 2)]
-    assert zray.get([joined.remote(value, value[:1]) for value in values]) == [
-        value + value[:1] for value in values
-    ]
-    assert len(written) > MANY // 2
 
 
 def test_an_array_that_is_kept_does_not_keep_those_sent_with_it(node):

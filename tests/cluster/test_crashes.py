@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 import zray
-from tests.cluster.observing import node_pid, store, wait_for_empty_store, worker_pids
+from tests.cluster.observing import node_pid, worker_pids
 from tests.cluster.programs import pid
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, NodeDiedError, WorkerCrashedError
@@ -104,32 +104,6 @@ def test_tasks_behind_the_killed_one_run_elsewhere_and_once(own_node, tmp_path):
         except WorkerCrashedError:  # It had ended, but its result died with the worker.
             assert (tmp_path / str(i)).read_text() == "x"
     assert all((tmp_path / str(i)).read_text() == "x" for i in range(40) if i != 13)
-
-
-def test_a_large_result_made_twice_is_right_and_leaves_no_memory(own_node, tmp_path):
-    @zray.remote
-    def make(path):
-        array = np.full(3_000_000, 6, "u1")
-        if not os.path.exists(path):
-            open(path, "w").close()
-            # The result is registered at the node; word of it never leaves this worker.
-            from zray import _global_state
-            from zray.protocol.ids import owner_of
-            from zray.serialization import blob
-
-            identity = bytes.fromhex(zray.get_runtime_context().get_task_id())
-            _global_state.runtime().objects.write_result(
-                blob.encode(array), identity, owner_of(identity), []
-            )
-            os.kill(os.getpid(), signal.SIGKILL)
-        return array
-
-    ref = make.remote(str(tmp_path / "once"))
-    assert (zray.get(ref, timeout=20) == 6).all()
-    others = [zray.put(np.full(3_000_000, i, "u1")) for i in range(8)]
-    assert (zray.get(ref) == 6).all()
-    del ref, others
-    wait_for_empty_store()
 
 
 def test_a_killed_worker_in_the_middle_of_nested_tasks_is_made_good(own_node, tmp_path):
@@ -249,22 +223,6 @@ def test_a_killed_zygote_ends_the_node_with_a_reason():
         wait_until(lambda: not any(psutil.pid_exists(worker) for worker in workers))
     finally:
         zray.shutdown()
-
-
-def test_a_worker_killed_in_the_midst_of_a_put_gives_its_extent_back(own_node):
-    @zray.remote(max_retries=0)
-    def half_written():
-        from zray import _global_state
-        from zray.protocol import messages
-
-        _global_state.runtime().request(messages.ALLOCATE, 50_000_000)
-        os.kill(os.getpid(), signal.SIGKILL)
-
-    with pytest.raises(WorkerCrashedError):
-        zray.get(half_written.remote(), timeout=20)
-    wait_until(lambda: store()["leased_bytes"] == 0)
-    array = np.full(60_000_000, 3, "u1")
-    assert (zray.get(zray.put(array)) == 3).all()
 
 
 def living_children(process):

@@ -212,8 +212,8 @@ def test_members_are_known_by_their_keys_and_call_what_they_are_allowed(
         return connect(
             address,
             CURVE_SERVERKEY=server_key.encode(),
-            CURVE_PUBLICKEY=variables["ZRAY_PUBLIC_KEY"].encode(),
-            CURVE_SECRETKEY=variables["ZRAY_SECRET_KEY"].encode(),
+            CURVE_PUBLICKEY=variables["CALLER_KEY"].encode(),
+            CURVE_SECRETKEY=variables["CALLER_SECRET"].encode(),
         )
 
     till, office = member("till"), member("office")

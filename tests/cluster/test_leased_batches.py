@@ -8,7 +8,6 @@ import pytest
 import zray
 from tests import probes
 from tests.waiting import wait_until
-from zray import _global_state
 from zray.state import ask
 
 pytestmark = pytest.mark.usefixtures("node")
@@ -38,16 +37,6 @@ def with_one(does, at, count=8):
 
 def appears(path):
     wait_until(path.exists, 120)
-
-
-def test_rounds_pass_the_node_by(monkeypatch):
-    in_rounds()
-    tasks, queued = _global_state.runtime().session.tasks, []
-    enqueue = tasks.enqueue
-    monkeypatch.setattr(tasks, "enqueue", lambda *a, **k: (queued.append(a), enqueue(*a, **k)))
-    for _ in range(200):
-        assert zray.get([step.remote(at) for at in range(8)]) == list(range(8))
-    assert len(queued) < 100
 
 
 @pytest.mark.parametrize("numbers", [5000, 100_000])

@@ -17,8 +17,6 @@ import zray
 from tests import probes
 from tests.cluster.nodes import COMMAND
 from tests.cluster.observing import lineage
-from zray.cli.lineage import lineage_of
-from zray.state import ask
 
 TAKES, AFTER, BY = "takes", "after", "submitted by"
 
@@ -88,22 +86,6 @@ def test_what_a_task_has_submitted_is_tied_to_it(node: Any) -> None:
     parent = spread.remote(3)
     children = zray.get(parent, timeout=20)
     assert [links(ref) for ref in children] == [{BY: {parent.hex()}}] * 3
-
-
-def test_a_task_that_its_node_hears_of_while_it_is_asked_is_known(node: Any) -> None:
-    made = load.remote(1)
-    zray.get(made, timeout=20)
-    asked = []
-
-    def ask_early(what: str, **arguments: Any) -> Any:
-        asked.append(what)
-        answer = ask(what, **arguments)
-        if what == "lineage" and "why" not in asked:
-            answer["rows"] = {}
-        return answer
-
-    found = lineage_of(ask_early, made.hex())
-    assert found.steps[found.root].kind == "task"
 
 
 def test_a_call_is_tied_to_its_refs_the_call_before_it_and_in_the_end_its_actor(

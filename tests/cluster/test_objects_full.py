@@ -19,9 +19,8 @@ import zray
 from tests import probes
 from tests.cluster.observing import node_pid, store, wait_for_empty_store, worker_pids
 from tests.waiting import wait_until
-from zray.errors import ObjectStoreFullError, OutOfDiskError
+from zray.errors import OutOfDiskError
 from zray.state import ask
-from zray.store import memfd
 
 MB = 1 << 20
 pytestmark = pytest.mark.node(object_store_memory=64 * MB)
@@ -276,32 +275,6 @@ def test_a_store_works_where_dev_shm_has_64_megabytes():
     if "Operation not permitted" in done.stderr or "permission denied" in done.stderr.lower():
         pytest.skip("this system does not let us make a mount namespace")
     assert done.stdout == "right\n", done.stderr
-
-
-def test_no_memory_for_new_pages_is_an_error_and_the_extent_is_committed_by_the_next(
-    own_node, monkeypatch
-):
-    real = memfd.commit
-    refused = []
-
-    def refuse_once(fd, offset, nbytes):
-        if not refused:
-            refused.append(offset)
-            raise OSError(28, "No space left on device")
-        real(fd, offset, nbytes)
-
-    monkeypatch.setattr("zray.store.segment.commit", refuse_once)
-    with pytest.raises(ObjectStoreFullError, match="memory left"):
-        zray.put(made(1, 40 * MB))
-    refused.append(-1)
-    committed = []
-    monkeypatch.setattr(
-        "zray.store.segment.commit",
-        lambda fd, offset, nbytes: (committed.append(nbytes), real(fd, offset, nbytes))[1],
-    )
-    ref = zray.put(made(2, 40 * MB))
-    assert committed, "the same extent was written to without memory behind it"
-    assert right(zray.get(ref), 2)
 
 
 def test_a_worker_killed_while_it_waits_for_room_does_not_block_the_others(small_disk):

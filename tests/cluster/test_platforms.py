@@ -1,14 +1,11 @@
 """Unusual installations and kernels, and errors of zray's own between two tasks."""
 
-import json
 import os
 import pathlib
 import shutil
 
 import numpy
 import pytest
-
-import zray
 
 
 def run(place, program, *, startup="", path=()):
@@ -73,58 +70,3 @@ def test_tasks_run_without_subreapers_and_the_log_says_what_that_costs(place):
     out = run(place, PRINT_LOG, startup=NO_SUBREAPER)
     assert out.startswith("ran\n")
     assert "this kernel has no child subreapers" in out
-
-
-BREAK_WORKERS = """
-import sys
-if "zygote" in sys.orig_argv:
-    from zray.actors import math_threads, task_runner
-
-    def broken(*_arguments):
-        raise OSError("broken between tasks")
-
-    {method} = broken
-"""
-PRINT_ERRORS = """
-import zray
-zray.init(num_cpus=1)
-refs = [zray.remote(max_retries=retries)(lambda: 0).remote() for retries in (0, 1)]
-for ref in refs:
-    try:
-        zray.get(ref, timeout=40)
-    except Exception as error:
-        assert "broken between tasks" in str(error), error
-        print(isinstance(error, {kind}))
-"""
-
-
-@pytest.mark.parametrize(
-    ("method", "kind"),
-    [
-        ("math_threads.MathThreads.follow", "OSError"),
-        ("task_runner.TaskRunner.run", "zray.exceptions.WorkerCrashedError"),
-    ],
-)
-def test_an_error_between_two_tasks_fails_a_task_with_that_error(place, method, kind):
-    out = run(place, PRINT_ERRORS.format(kind=kind), startup=BREAK_WORKERS.format(method=method))
-    assert out == "True\nTrue\n"
-
-
-def test_a_node_of_the_previous_release_is_named_and_can_be_stopped(place):
-    other_protocol = "import zray.protocol.limits as limits; limits.PROTOCOL_VERSION = 2"
-    site = place.program(other_protocol, "sitecustomize.py", "site").parent
-    node = ["--dir", str(place.node)]
-    started = place.run("start", *node, "--num-cpus", "1", env={"PYTHONPATH": str(site)})
-    assert started.returncode == 0, started.stderr
-    report = json.loads((place.node / "node.json").read_text())
-    del report["release"], report["protocol"]  # Release 0.1.0 wrote neither.
-    (place.node / "node.json").write_text(json.dumps(report))
-
-    mismatch = f"runs zray 0.1.0, and this is zray {zray.__version__}"
-    assert mismatch in place.run("status", *node).stderr
-    with pytest.raises(zray.exceptions.NodeStartError, match=mismatch):
-        zray.init(address=str(place.node))
-
-    assert place.run("stop", *node).returncode == 0
-    assert not place.processes()
-    assert "has ended: signal SIGTERM" in (place.node / "node.log").read_text()

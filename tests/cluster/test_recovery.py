@@ -7,7 +7,6 @@ import signal
 import threading
 import time
 from datetime import datetime
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -16,7 +15,6 @@ from numpy.random import rand
 import zray
 from tests.cluster.observing import keep_printed
 from tests.waiting import wait_until
-from zray import _global_state
 from zray.errors import ActorDiedError, OptionError, ReplayError, WorkerCrashedError
 from zray.state import ask
 
@@ -258,15 +256,6 @@ def test_a_call_that_kills_three_lives_in_a_row_is_named(node):
         zray.get(fragile.fall.remote(), timeout=20)
 
 
-def test_a_journal_ends_with_its_actor(node):
-    log = Log.remote()
-    zray.get(log.add.remote("me", 1), timeout=20)
-    journal = Path(_global_state.runtime().directory, f"{log._actor_id.hex()}.journal")
-    assert journal.exists()
-    zray.kill(log)
-    wait_until(lambda: not journal.exists())
-
-
 def test_what_others_have_heard_of_half_way_is_done_though_the_caller_is_dead(node, tmp_path):
     @zray.remote(max_retries=0)
     def tell(log, other, path):
@@ -381,15 +370,3 @@ def test_what_cannot_come_back_is_refused_with_the_reason(node):
 
     with pytest.raises(ActorDiedError, match="lock"):
         zray.get(Holds.remote().hold.remote(), timeout=20)
-
-
-def test_a_damaged_journal_is_no_state_to_go_on_from(node):
-    log = Log.remote()
-    pid = pid_of(log)
-    zray.get([log.add.remote("me", number) for number in range(10)], timeout=20)
-    path = Path(_global_state.runtime().directory, f"{log._actor_id.hex()}.journal")
-    content = path.read_bytes()
-    path.write_bytes(content.replace(b"me", b"ME"))
-    os.kill(pid, signal.SIGKILL)
-    with pytest.raises(ReplayError, match="damaged at byte"):
-        zray.get(log.all.remote(), timeout=20)

@@ -14,10 +14,8 @@ import numpy as np
 import pytest
 
 import zray
-from tests.cluster import test_crash_points as crash_points
 from tests.waiting import wait_until
-from zray import _global_state
-from zray.errors import ActorDiedError, OptionError, ReplayError
+from zray.errors import OptionError, ReplayError
 
 pytestmark = pytest.mark.node(num_cpus=1)  # So many workers would share the actors.
 
@@ -98,18 +96,6 @@ def test_who_draws_while_another_one_waits_draws_its_own_numbers(node):
     assert zray.get([log.all.remote() for log in logs], timeout=20) == said
 
 
-def test_the_end_of_one_is_nothing_to_the_others(node):
-    killed, leaves, stays = (Log.remote() for _ in range(3))
-    pid = zray.get([stays.pid.remote(), killed.add.remote(), leaves.add.remote()], timeout=20)[0]
-    zray.kill(killed)
-    with pytest.raises(ActorDiedError, match="exit_actor"):
-        zray.get(leaves.leave.remote(), timeout=20)
-    assert zray.get([stays.add.remote(), stays.pid.remote()], timeout=20) == [0, pid]
-    journals = Path(_global_state.runtime().directory)
-    wait_until(lambda: len(list(journals.glob("*.journal"))) == 1)
-    wait_until(lambda: zray.get(stays.__ray_call__.remote(count_open), timeout=20) == 1)
-
-
 def test_a_killed_life_that_goes_on_is_known_to_the_next_one(node, tmp_path):
     log, other = Log.remote(), Log.remote()
     began, goes_on = tmp_path / "began", tmp_path / "goes on"
@@ -136,41 +122,6 @@ def test_who_was_not_made_when_its_worker_died_is_made_by_the_next(node, tmp_pat
     kills = Log.remote(str(tmp_path / "died"))
     logs = [Log.remote() for _ in range(20)]
     assert zray.get([log.add.remote() for log in [kills, *logs]], timeout=20) == [0] * 21
-
-
-@pytest.mark.parametrize("when", ["before", "after"])
-@pytest.mark.parametrize(("recovery", "step"), crash_points.STEPS)
-def test_no_step_loses_a_call_of_two_that_die_together(node, tmp_path, step, when, recovery):
-    log_class = crash_points.Log.options(recovery=recovery, isolation="shared")
-    crash_points.die_and_compare(log_class, tmp_path, step, when)
-
-
-def count_open(_log):
-    """Return how many journals its worker has open."""
-    links = [f"/proc/self/fd/{name}" for name in os.listdir("/proc/self/fd")]
-    files = [os.readlink(link) for link in links if os.path.islink(link)]
-    return len({name for name in files if ".journal" in name})
-
-
-def open_few(_log, count):
-    """Have its worker keep so few journals open."""
-    import gc
-
-    from zray.actors.replay.context_switch import Floor
-
-    floor = next(each for each in gc.get_objects() if type(each) is Floor)
-    floor._open_max, former = count, floor._open_max
-    return former
-
-
-def test_thousands_of_journals_need_not_be_open_at_a_time(node):
-    logs, looks = [Log.remote() for _ in range(20)], Log.options(recovery="state").remote()
-    assert zray.get(looks.__ray_call__.remote(open_few, 5), timeout=20) > 100
-    for turn in range(3):
-        assert zray.get([log.add.remote() for log in logs], timeout=20) == [turn] * 20
-    assert zray.get(looks.__ray_call__.remote(count_open), timeout=20) == 5
-    kill_worker(logs[3])
-    assert zray.get([log.add.remote() for log in logs], timeout=20) == [3] * 20
 
 
 def test_what_cannot_share_a_worker_is_refused_with_the_reason():

@@ -69,13 +69,3 @@ def test_an_array_that_a_call_has_changed_is_whole_for_the_next(arrays):
         return before
 
     assert set(zray.get([spoil.remote(arrays[0]) for _ in range(50)])) == {float(SIZES[0])}
-
-
-def test_who_waits_before_refs_leave_hears_of_every_call(arrays, monkeypatch):
-    small, _large = arrays
-    actor = Sizes.remote()
-    assert zray.get(sizes.remote(small), timeout=30) == [SIZES[0]]  # It is shared by now.
-    told = []
-    monkeypatch.setattr(small.client, "before_passing", told.append)
-    assert zray.get([actor.of.remote(small) for _ in range(2)], timeout=30) == [[SIZES[0]]] * 2
-    assert len(told) == 2

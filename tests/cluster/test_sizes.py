@@ -9,8 +9,6 @@ import pytest
 
 import zray
 from zray.errors import GcsError, OptionError
-from zray.protocol import messages
-from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 from zray.util import kv
 from zray.util.placement_group import placement_group
 
@@ -61,13 +59,6 @@ def test_what_is_too_large_is_refused_by_name_with_its_limit(
 def test_an_actor_whose_name_the_tables_do_not_take_is_refused_and_not_waited_for() -> None:
     with pytest.raises(GcsError, match="store a hash of a longer name instead"):
         Actor.options(name="x" * 600).remote()
-
-
-def test_a_request_that_nobody_measured_is_refused_before_it_is_sent() -> None:
-    runtime = zray._global_state.runtime()
-    with pytest.raises(zray.exceptions.LocalProtocolError, match="INSPECT has"):
-        runtime.request(messages.INSPECT, "x" * CHANNEL_MESSAGE_BYTES_MAX, {})
-    assert zray.get(task.remote(), timeout=20) == 1
 
 
 def test_what_is_as_large_as_it_may_be_goes_both_ways() -> None:

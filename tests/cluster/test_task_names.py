@@ -18,8 +18,7 @@ import zray
 from tests.cluster.observing import lineage
 from tests.cluster.programs import double, wait_for
 from tests.waiting import wait_until
-from zray import _global_state, errors
-from zray.actors.methods.instance import METHODS_KEPT_MAX
+from zray import errors
 from zray.util import state
 
 pytestmark = pytest.mark.usefixtures("node")
@@ -48,14 +47,6 @@ def fails(how: str) -> None:
 
 
 waits = with_names(wait_for.__wrapped__)
-
-
-def test_thousands_of_names_make_one_class() -> None:
-    classes = _global_state.runtime().session.tasks.classes
-    before = len(classes)
-    found = zray.get([told.options(name=f"task {i}").remote(i) for i in range(3000)])
-    assert found == [(f"task {i}", (i,), {}) for i in range(3000)]
-    assert len(classes) <= before + 1
 
 
 ARGUMENTS = {
@@ -146,22 +137,3 @@ def test_each_has_one_event_and_its_lineage() -> None:
     step = lineage(refs[-1].hex())["root"]
     assert step["name"] == "event 49"
     assert {link["to"] for link in step["links"]} == {value.hex(), inside.hex()}
-
-
-@zray.remote
-class Named:
-    async def name(self) -> Any:
-        return zray.get_runtime_context().get_task_name()
-
-    def methods_kept(self) -> int:
-        import gc
-
-        return sum(type(each).__name__ == "Method" for each in gc.get_objects())
-
-
-def test_an_actor_does_not_keep_all_names_that_its_calls_have_had() -> None:
-    actor = Named.options(max_concurrency=2).remote()
-    names = [f"call {i}" for i in range(3 * METHODS_KEPT_MAX)]
-    refs = [actor.name.options(name=name).remote() for name in names]
-    assert zray.get(refs, timeout=TIMEOUT_S) == names
-    assert zray.get(actor.methods_kept.remote(), timeout=TIMEOUT_S) <= METHODS_KEPT_MAX + 2

@@ -23,7 +23,7 @@ import zray
 from tests.cluster.nodes import Place
 from tests.cluster.programs import PAUSE_S
 from tests.waiting import wait_until
-from zray.util.executor import Executor, _Ahead
+from zray.util.executor import Executor
 
 pytestmark = pytest.mark.usefixtures("node")
 
@@ -155,15 +155,6 @@ def test_what_cannot_be_sent_is_the_error_of_its_future_alone(executor):
         assert isinstance(future.exception(), zray.exceptions.SerializationError)
 
 
-def test_a_result_that_is_told_of_twice_is_taken_once(executor, tmp_path):
-    first = executor.submit(wait_for, tmp_path / "go")
-    (key,) = executor._under_way
-    executor._arrived.extend([key, key])
-    (tmp_path / "go").touch()
-    assert first.result(20) == tmp_path / "go"
-    assert executor.submit(abs, -1).result(20) == 1
-
-
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -210,16 +201,6 @@ def test_max_workers_is_how_many_run_at_once(tmp_path):
         (tmp_path / "go").touch()
         assert futures[2].result() == 2
     assert not (tmp_path / "began-1").exists()
-
-
-def test_room_grows_while_calls_are_quick_and_shrinks_when_they_are_not():
-    ahead = _Ahead(2)
-    now, counts = 100.0, []
-    for took_s in (1.0, 0.001, 0.001, 0.01, 0.05, 1.0, 1.0, 1.0, 1.0):
-        now += took_s
-        ahead.ended(ahead.count, now)
-        counts.append(ahead.count)
-    assert counts == [4, 16, 64, 256, 256, 64, 16, 4, 4]
 
 
 # -- the end ---------------------------------------------------------------------------------------

@@ -82,18 +82,6 @@ def test_what_a_call_raises_ends_the_others_and_the_next_calls_work():
             assert parallel(delayed(fail_at)(i, -1) for i in range(20)) == list(range(20))
 
 
-def test_a_large_array_is_sent_once(monkeypatch):
-    put: list[object] = []
-    plain = zray.api.put
-    monkeypatch.setattr(zray.api, "put", lambda value: put.append(value) or plain(value))
-    large, small = np.ones(100_000), np.ones(10)
-    found = Parallel()(
-        delayed(total)(large, scale, more=large if scale % 2 else small) for scale in range(50)
-    )
-    assert found == [100_000 * scale + (100_000 if scale % 2 else 10) for scale in range(50)]
-    assert [value is large for value in put] == [True]
-
-
 def test_an_array_that_was_changed_between_two_calls_is_sent_again():
     large = np.ones(100_000)
     with Parallel() as parallel:

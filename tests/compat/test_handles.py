@@ -47,13 +47,6 @@ def test_the_plain_class_is_found_for_unit_tests():
     assert Counter.__ray_metadata__.modified_class(2).add(1) == 3
 
 
-def test_the_older_way_to_call_with_options():
-    assert ray.get(add._remote(args=[1], kwargs={"b": 2}, num_cpus=0.5)) == 3
-    counter = Counter._remote(args=(5,), num_cpus=0)
-    assert ray.get(counter.add._remote(args=(1,), kwargs={"times": 2})) == 7
-    assert len(counter.halves._remote((5,), num_returns=2)) == 2
-
-
 def test_an_actor_makes_others_of_its_class():
     @ray.remote
     class Node:

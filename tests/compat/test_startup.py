@@ -4,7 +4,6 @@ What    async def __init__, what can't be loaded, how processes log, max_calls.
 """
 
 import asyncio
-import io
 import json
 import os
 import subprocess
@@ -15,7 +14,6 @@ import pytest
 
 import zray as ray
 from tests.waiting import wait_until
-from zray import _global_state
 
 
 class Slow:
@@ -99,31 +97,6 @@ def test_a_worker_with_max_calls_stays_until_what_it_has_submitted_is_done(tmp_p
     assert ray.get(outer.remote(), timeout=20)[0] != pid
     may_end.touch()
     assert ray.get(ref, timeout=20) != pid
-
-
-def test_a_worker_that_is_told_to_retire_before_its_task_is_cleaned_up_stays(tmp_path):
-    may_end = tmp_path / "may_end"
-
-    @ray.remote(num_cpus=0)
-    def inner():
-        wait_until(may_end.exists, 30)
-        return "done"
-
-    class SlowLog(io.StringIO):
-        def __del__(self):
-            # The worker drops this stream after it has sent the task's result.
-            _global_state.runtime().flush()
-            wait_until(lambda: self.worker.exiting, 10)
-            may_end.touch()
-
-    @ray.remote(max_calls=1)
-    def outer():
-        sys.stdout = SlowLog()
-        sys.stdout.worker = _global_state.runtime().worker_message.__self__.workplace
-        return [inner.remote()]
-
-    (ref,) = ray.get(outer.remote(), timeout=20)
-    assert ray.get(ref, timeout=20) == "done"
 
 
 def test_a_worker_with_max_calls_stays_until_its_actor_calls_have_run(tmp_path):

@@ -7,8 +7,6 @@ Never   sleeps: what changes by itself is waited for.
 
 from __future__ import annotations
 
-import contextlib
-import json
 import os
 import signal
 import subprocess
@@ -22,11 +20,10 @@ import psutil
 import pytest
 
 import zray
-from tests.cluster.nodes import Place, exit_code
+from tests.cluster.nodes import exit_code
 from tests.probes import gcs_pid
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, NameTakenError
-from zray.launch import nodes
 from zray.state import ask
 from zray.testing import Cluster, TestNode
 from zray.util import kv, list_named_actors
@@ -263,38 +260,3 @@ def test_a_node_that_stands_still_is_dead_within_three_seconds_and_comes_back_as
     living = {row["NodeID"]: row["Alive"] for row in zray.nodes()}
     assert living[still.node_id]
     assert not living.get(before, False)
-
-
-def test_a_node_whose_head_stays_away_gives_up_and_joins_the_next_one(
-    place: Place,
-) -> None:
-    folders = [place.folder / name for name in ("one", "two")]
-    for folder in folders:
-        folder.mkdir(mode=0o700)
-    parent = {"num_cpus": 1, "parent": os.getpid()}
-
-    def start_head() -> subprocess.Popen[bytes]:
-        cluster = {"head": True, "leases": {"grace_s": 0.5}}
-        made = nodes.launch_node(str(folders[0]), {**parent, "cluster": cluster})
-        place.children.append(made)  # type: ignore[arg-type]
-        return made
-
-    def node_id() -> str:
-        with contextlib.suppress(OSError, ValueError):
-            return str(json.loads((folders[1] / "node.json").read_text())["node"])
-        return ""
-
-    head = start_head()
-    report = json.loads((folders[0] / "node.json").read_text())
-    joining = {"join": [report["address"]]}
-    other = nodes.launch_node(str(folders[1]), {**parent, "cluster": joining})
-    place.children.append(other)  # type: ignore[arg-type]
-    before = node_id()
-    head.kill()
-    head.wait()
-    wait_until(lambda: node_id() not in ("", before), 15)
-    assert other.poll() is None
-    again = json.loads((folders[1] / "node.json").read_text())["node"]
-    start_head()
-    wait_until(lambda: ask("cluster", address=str(folders[1]))["nodes"] == 2, 20)
-    assert node_id() == again, "nothing of it had to end a second time"

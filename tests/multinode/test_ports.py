@@ -8,7 +8,6 @@ Never   binds anything but loopback.
 from __future__ import annotations
 
 import json
-import os
 import socket
 from typing import Any
 
@@ -21,7 +20,6 @@ from tests.cluster.nodes import Place
 from tests.multinode.forwarder import Forwarder, free_port
 from tests.multinode.objects import MB, at, ones, total
 from tests.probes import gcs_pid
-from zray.launch import nodes
 from zray.state import ask
 from zray.util import kv
 
@@ -121,31 +119,6 @@ def test_all_of_it_works_over_ipv6(place: Place, keys: tuple[str, ...]) -> None:
         assert found[name].startswith("tcp://[::1]:"), "it took the way to who it joins"
     works(head["directory"])
     assert place.run("stop", "--all").returncode == 0
-
-
-@pytest.mark.skipif(not has_ipv6(), reason="this machine has no ::1")
-def test_code_chooses_ports_and_ipv6_as_the_command_line_does(place: Place) -> None:
-    ports = [free_port("::1"), free_port("::1")]
-    with Forwarder(ports[0], host="::1") as outside:
-        told = outside.address
-        cluster = {
-            "head": True,
-            "host": "::1",
-            "port": ports[0],
-            "bulk_port": ports[1],
-            "advertise": told,
-        }
-        folder = place.folder / "a"
-        folder.mkdir(mode=0o700)
-        settings = {"num_cpus": 1, "parent": os.getpid(), "cluster": cluster}
-        place.children.append(nodes.launch_node(str(folder), settings))  # type: ignore[arg-type]
-        found = about(str(folder))
-        assert found["address"] == f"tcp://{told}"
-        assert found["bulk_address"] == f"tcp://[::1]:{ports[1]}", "the host is that of the other"
-        other = start(place, "b", "--join", told, "--keys", "none", "--resources", '{"second": 2}')
-        works(str(folder))
-        assert outside.opened
-        assert place.run("stop", "--dir", other["directory"]).returncode == 0
 
 
 @pytest.mark.parametrize(

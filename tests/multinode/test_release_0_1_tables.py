@@ -12,9 +12,6 @@ import pytest
 
 import zray
 from tests.waiting import wait_until
-from zray.brokers.storage.lineage_log import Ledger
-from zray.protocol.packing import unpackb
-from zray.protocol.specs import TaskSpec
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
 
@@ -59,12 +56,3 @@ def test_stored_pickles_find_the_modules_that_they_name(restored):
     assert load("actor id").hex() in repr(load("handle"))
     with pytest.raises(zray.exceptions.ActorDiedError):  # A backup has no living actors.
         zray.get(load("method").remote(1), timeout=30)
-
-
-def test_a_lineage_log_has_its_task_specs_and_batches(stored):
-    with Ledger(stored / "lineage", max_bytes=1 << 26) as log:
-        records = [unpackb(record) for _position, record in log.scan()]
-    specs = [TaskSpec(*fields[-1]) for kind, *fields in records if kind == "class"]
-    retries = {spec.name: spec.max_retries for spec in specs}
-    assert retries.items() >= {("square", 7), ("count_to", 3), ("fail", 3)}
-    assert any(kind == "tasks" for kind, *_fields in records)

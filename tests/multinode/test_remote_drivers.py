@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -27,9 +26,6 @@ from tests.multinode.commands import printed
 from tests.multinode.test_start_join import start
 from tests.waiting import wait_until
 from zray import errors
-from zray.net.curve import ClusterKeys
-from zray.protocol.limits import PROTOCOL_VERSION
-from zray.protocol.roles import Role
 from zray.state import ask
 from zray.testing import Cluster
 
@@ -363,44 +359,8 @@ def test_keys_of_another_cluster(standing: Cluster, tmp_path: Path) -> None:
     assert "keys of the same cluster" in said
 
 
-def test_a_key_that_was_revoked(no_leaks: Snapshot, tmp_path: Path) -> None:
-    with Cluster() as cluster:
-        cluster.add_node(num_cpus=1)
-        assert cluster.keys is not None
-        keys = ClusterKeys.load(cluster.keys)
-        exported = keys.export(str(tmp_path / "client"), Role.CLIENT)
-        keys.revoke(exported.pair(Role.CLIENT).public)
-        said = refused(address_of(cluster), keys=exported.directory)
-    assert "it does not know our key" in said
-
-
 def test_keys_where_the_cluster_has_none(standing: Cluster) -> None:
     assert "does not let this driver join" in refused(address_of(standing), keys="none")
-
-
-OTHER_VERSION = """
-import zray.protocol.limits
-zray.protocol.limits.PROTOCOL_VERSION = 99
-"""
-
-
-def test_another_version(place: Place, cluster: Cluster) -> None:
-    cluster.add_node(num_cpus=1)
-    assert cluster.keys is not None
-    (place.folder / "sitecustomize.py").write_text(OTHER_VERSION)
-    path = os.pathsep.join([str(place.folder), *sys.path])
-    child = place.launch(
-        "import sys, zray; zray.init(sys.argv[1], keys=sys.argv[2])",
-        *(address_of(cluster), cluster.keys),
-        embedded=True,
-        env={"PYTHONPATH": path},
-    )
-    _out, err = child.communicate(timeout=40)
-    assert "NodeStartError" in err
-    release = f"zray {zray.__version__}"
-    assert f"it runs another release of zray (protocol {PROTOCOL_VERSION})" in err
-    assert f"this is {release} (protocol 99)" in err
-    assert "same release" in err
 
 
 def test_a_cluster_that_cannot_reach_the_driver(standing: Cluster) -> None:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,15 +12,9 @@ import pytest
 import zray
 from tests import probes
 from tests.cluster.nodes import Place
-from tests.multinode.members import Member
 from tests.multinode.test_voters import start
 from tests.waiting import wait_until
-from zray.net.curve import ClusterKeys
-from zray.protocol.ids import node_id
-from zray.protocol.peer_messages import LINK_HELLO
-from zray.protocol.roles import Role
 from zray.state import ask
-from zray.testing import Cluster
 from zray.util.state import list_actors
 
 
@@ -43,10 +35,6 @@ def is_alive_at(node_id: str) -> bool:
     # A killed node counts as alive, and is missing from the answer, until its lease has expired.
     rows = list_actors(detail=True, raise_on_missing_output=False)
     return any((row["state"], row["home_id"]) == ("ALIVE", node_id) for row in rows)
-
-
-def journals(*directories: str) -> list[Path]:
-    return [path for directory in directories for path in Path(directory).glob("*.journal")]
 
 
 @pytest.mark.timeout(150)
@@ -77,31 +65,3 @@ def test_a_name_is_found_on_every_node_round_after_round(place: Place) -> None:
                 assert not list_actors(
                     filters=[("state", "=", "DEAD")], raise_on_missing_output=False
                 )
-
-
-def test_ended_actors_and_remote_drivers_leave_nothing(cluster: Cluster) -> None:
-    head, far = cluster.add_node(), cluster.add_node(resources={"far": 2})
-    placed = Guest.options(resources={"far": 1}, survives="node")
-    with zray.init(head.directory):
-        guest = placed.remote()
-        zray.get(guest.node.remote(), timeout=30)
-        assert len(journals(head.directory, far.directory)) == 2
-        zray.kill(guest)
-        wait_until(lambda: not journals(head.directory, far.directory), 20)
-    # The home of a remote driver's actor ends with the driver, and tells nobody.
-    with zray.init(f"zray://{head.address}", keys=cluster.keys):
-        guest = placed.remote()
-        zray.get(guest.node.remote(), timeout=30)
-        driver_node = node_id(guest._actor_id[:4])
-    wait_until(lambda: not journals(head.directory, far.directory), 20)
-
-    def is_in_greeting() -> bool:
-        keys = ClusterKeys.load(cluster.keys)
-        with contextlib.closing(
-            Member(f"tcp://{head.address}", keys, Role.CLIENT, "client")
-        ) as new:
-            new.await_welcome()
-            header, _payloads = new.heard(LINK_HELLO)[0]
-        return driver_node in dict(header[-1]["losses"])
-
-    wait_until(lambda: not is_in_greeting(), 20, what="the head to forget the driver's node")

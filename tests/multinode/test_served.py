@@ -16,16 +16,12 @@ import numpy as np
 import pytest
 
 import zray
-from tests.cluster.serving import NAMESPACE, Prices, Program
+from tests.cluster.serving import NAMESPACE, Program
 from tests.multinode.test_drain import drain
 from tests.waiting import wait_until
-from zray import _global_state, errors
-from zray.brokers.peers.backpressure import BEHIND_BYTES
+from zray import errors
 from zray.testing import Cluster
-from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-SIZE = 60_000
-"""Of an argument that goes with its call."""
 SERVE = "embedded.serve('prices', Prices()) and None"
 
 
@@ -114,27 +110,3 @@ def test_a_node_that_is_to_leave_names_what_programs_there_serve(
     assert got(prices.quote.remote("tea")) == 3.5, "it has stayed"
     program.do("embedded.close()")
     wait_until(lambda: drain(nodes.nodes[1], nodes.nodes[0])[0] == 0, what="the node to leave")
-
-
-@pytest.mark.parametrize("kind", ["program", "worker"])
-def test_calls_from_other_nodes_wait_with_their_callers_while_an_actor_is_busy(
-    nodes: Cluster, kind: str, tmp_path: Path
-) -> None:
-    """Its node would else have to keep them without end, or to end its process."""
-    program = beside_a_node(nodes)
-    if kind == "program":
-        program.do(SERVE)
-        prices = zray.get_actor("prices", namespace=NAMESPACE)
-    else:
-        there = NodeAffinitySchedulingStrategy(nodes.nodes[0].node_id, soft=False)
-        prices = zray.remote(num_cpus=0, scheduling_strategy=there)(Prices).remote()
-    assert got(prices.length.remote(b"")) == 0
-    busy = prices.wait_for.remote(str(tmp_path / "gate"))
-    calls = [prices.length.remote(bytes(SIZE)) for _ in range(BEHIND_BYTES // SIZE + 100)]
-    held = _global_state.runtime().session.actors.behind
-    wait_until(lambda: bool(held), 20)
-    calls += [prices.length.remote(bytes(SIZE)) for _ in range(100)]
-    (tmp_path / "gate").touch()
-    assert got([busy, *calls])[1:] == [SIZE] * len(calls)
-    wait_until(lambda: not held, 20)
-    program.close()

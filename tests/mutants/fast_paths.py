@@ -67,7 +67,7 @@ SHORT_WAYS = (
         "actors/tasks/task_executor.py",
         "step_max = 1 if work.task_class.has_names else _STEP_MAX",
         "step_max = _STEP_MAX",
-        _NAMES + "test_thousands_of_names_make_one_class",
+        "tests/whitebox/cluster/test_task_names.py::test_thousands_of_names_make_one_class",
     ),
     Fault(
         "in a stream a task with a name has two events",

@@ -3,7 +3,7 @@
 from tests.mutants.fault import Fault
 
 _RECORD = "tests/zray/protocol/test_arguments.py"
-_RELEASE = "tests/cluster/test_release_0_1.py"
+_RELEASE = "tests/whitebox/cluster/test_release_0_1.py"
 _ENCODER = "tests/zray/client/test_arguments.py"
 _SLAB = "tests/zray/client/test_slab.py"
 _MAPS = "tests/zray/client/test_maps.py"
@@ -128,7 +128,7 @@ SUBMISSION = (
         "zray/session/dependency_resolver.py",
         "at_node = not actor and references.is_at_node(key)",
         "at_node = False",
-        "tests/cluster/test_mid_sized_values.py::"
+        "tests/whitebox/cluster/test_mid_sized_values.py::"
         "test_what_others_know_of_is_not_copied_for_each_task_either",
     ),
     Fault(
@@ -234,6 +234,6 @@ SUBMISSION = (
         "brokers/handlers/process_death.py",
         "node.store.retain_mapped(identity)",
         "pass",
-        "tests/cluster/test_held_arrays.py",
+        "tests/whitebox/cluster/test_held_arrays.py",
     ),
 )

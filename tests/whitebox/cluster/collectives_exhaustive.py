@@ -1,6 +1,7 @@
 """All of the collective operations against numpy, and ranks that die at each step of each.
 
-What    A program, too long for a test: `python -m tests.cluster.collectives_exhaustive`. Types,
+What    A program, too long for a test:
+        `python -m tests.whitebox.cluster.collectives_exhaustive`. Types,
         sizes from nothing to 256 MB, one to eight ranks, on one node and on three; tensors where
         torch is installed. Then a rank kills itself at a step of an operation: the others have to
         say who it was, to let go of the group's memory, and to work when the group is made again.

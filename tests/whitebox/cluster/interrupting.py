@@ -19,7 +19,9 @@ from typing import Any
 Place = tuple[str, str, int]
 """File, event, and line; with a profiler's event, the offset of the bytecode."""
 
-_HERE = __file__.rpartition("/")[0]
+_TESTS = __file__.rsplit("/", 3)[0]
+_SKIPPED = ("<", f"{_TESTS}/cluster/", f"{_TESTS}/whitebox/", f"{_TESTS}/probes.py")
+"""Prefixes of the files in which no interrupt is injected."""
 
 
 class Interrupted(BaseException):
@@ -29,7 +31,7 @@ class Interrupted(BaseException):
 def _place(frame: FrameType, event: str) -> Place | None:
     """Return where a hook is called, None where it is no place to raise at."""
     code = frame.f_code
-    if code.co_filename.startswith(("<", _HERE)) or code.co_name == "__del__":
+    if code.co_filename.startswith(_SKIPPED) or code.co_name == "__del__":
         return None
     return code.co_filename, event, frame.f_lineno if event == "line" else frame.f_lasti
 

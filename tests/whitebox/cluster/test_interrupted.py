@@ -15,8 +15,8 @@ import numpy as np
 import pytest
 
 import zray
-from tests.cluster.interrupting import calling_everywhere, interrupted_at, places_of
 from tests.waiting import wait_until
+from tests.whitebox.cluster.interrupting import calling_everywhere, interrupted_at, places_of
 from zray import _global_state
 from zray.util import kv
 

@@ -10,8 +10,8 @@ import pytest
 
 import zray
 from tests import probes
-from tests.cluster.interrupting import interrupted_at, places_of
 from tests.cluster.observing import wait_for_empty_store
+from tests.whitebox.cluster.interrupting import interrupted_at, places_of
 
 pytestmark = pytest.mark.usefixtures("node")
 

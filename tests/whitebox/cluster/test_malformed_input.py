@@ -320,7 +320,7 @@ def test_a_node_without_descriptors_refuses_and_recovers():
     # A node of its own: the limit is on the number of a descriptor, so gaps would make it vague.
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT_DESCRIPTORS],
-        cwd=Path(__file__).parents[2],
+        cwd=Path(__file__).parents[3],
         capture_output=True,
         text=True,
         timeout=50,

@@ -22,8 +22,8 @@ from hypothesis import strategies as st
 
 import zray
 from tests.brokers.peers.test_validation import HONEST, OTHER, OURS, THEIRS, payloads_of, replaced
-from tests.multinode.hostile import HostileNode, Vitals
 from tests.waiting import wait_until
+from tests.whitebox.multinode.hostile import HostileNode, Vitals
 from zray.launch.admin_client import Observer
 from zray.net.curve import ClusterKeys, Role
 from zray.protocol import frames, messages, peer_messages

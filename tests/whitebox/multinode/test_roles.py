@@ -19,8 +19,8 @@ import pytest
 
 import zray
 from tests.house.sources import ROOT
-from tests.multinode.members import Member
 from tests.waiting import wait_until
+from tests.whitebox.multinode.members import Member
 from zray.net.curve import ClusterKeys
 from zray.protocol import frames, messages, peer_messages
 from zray.protocol.roles import Role

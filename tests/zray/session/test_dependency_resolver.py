@@ -6,7 +6,7 @@ import msgpack
 import pytest
 
 from tests.argument_records import record
-from tests.cluster.interrupting import interrupted_at, places_of
+from tests.whitebox.cluster.interrupting import interrupted_at, places_of
 from tests.zray.session.test_session import BOOM, ME, ONE, TWO, WORKER, Client
 from zray.protocol import frames, messages, outcome
 from zray.protocol.arguments import unpack_record

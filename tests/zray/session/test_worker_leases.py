@@ -4,10 +4,10 @@ from functools import partial
 
 import pytest
 
-from tests.cluster.interrupting import interrupted_at, places_of
 from tests.lease_cluster import LeaseCluster
 from tests.outbox import taken
 from tests.task_client import ERROR, ONE, TWO, WORKER, Client
+from tests.whitebox.cluster.interrupting import interrupted_at, places_of
 from zray.protocol import messages
 from zray.protocol.limits import BATCH_TASKS, LEASED_BACKLOG_US, LEASED_TASK_US
 from zray.protocol.specs import TaskSpec

@@ -1,0 +1,99 @@
+"""The tests of tests/cluster/test_api_session.py that need zray's internals."""
+
+import threading
+from functools import partial
+
+import numpy as np
+import pytest
+
+import zray
+from tests.cluster.programs import Counter, double, wait_for
+from tests.cluster.test_api_session import nothing_before_or_after
+from tests.waiting import wait_until
+from zray import _global_state, errors
+
+__all__ = ["nothing_before_or_after"]  # Fixtures.
+
+
+def test_refs_and_handles_of_an_ended_session_raise_a_typed_error(tmp_path):
+    zray.init(num_cpus=3)
+    ready, late = double.remote(1), wait_for.remote("/nowhere")
+    large = zray.put(np.ones(100_000))
+    mapped = double.map(range(10))
+    counter = Counter.remote()
+    by_number = {ref.key: ref for ref in [zray.put(0) for _ in range(200)]}
+    zray.get([ready, counter.add.remote()])
+    zray.get(mapped)
+    zray.shutdown()
+    with pytest.raises(errors.NotInitializedError):
+        mapped[3]
+    for old in (ready, large, late, [ready, late], mapped):
+        with pytest.raises(errors.NotInitializedError, match="shutdown"):
+            zray.get(old)
+    with pytest.raises(errors.NotInitializedError):
+        counter.add.remote()
+    with pytest.raises(errors.NotInitializedError):
+        zray.wait([late], timeout=1)
+    with pytest.raises(errors.NotInitializedError):
+        zray.cancel(late)
+    with pytest.raises(errors.NotInitializedError):
+        zray.kill(counter)
+    zray.init(num_cpus=1)
+    with pytest.raises(errors.NotInitializedError):
+        zray.get(ready)
+    with pytest.raises(errors.NotInitializedError):
+        double.remote(ready)
+    with pytest.raises(errors.NotInitializedError):
+        double.remote([ready])
+    with pytest.raises(errors.NotInitializedError):
+        zray.put({"old": ready})
+    with pytest.raises(errors.NotInitializedError):
+        double.remote(counter)
+    with pytest.raises(errors.NotInitializedError):
+        counter.add.remote()
+    with pytest.raises(errors.NotInitializedError):
+        zray.get([double.remote(1), ready])
+    _, left = zray.wait([zray.put(0) for _ in range(200)])
+    left[100] = by_number[left[100].key]
+    with pytest.raises(errors.NotInitializedError):
+        zray.wait(left)
+    assert zray.get(double.remote(1)) == 2
+
+
+def test_shutdown_ends_the_waits_of_other_threads_with_a_typed_error():
+    zray.init(num_cpus=1)
+    ref = wait_for.remote("/nowhere")
+    future = ref.future()
+    caught = []
+
+    def wait():
+        try:
+            zray.get(ref)
+        except BaseException as error:
+            caught.append(error)
+
+    threads = [threading.Thread(target=wait) for _ in range(3)]
+    for thread in threads:
+        thread.start()
+    wait_until(lambda: ref.client.io_lock.locked())
+    zray.shutdown()
+    for thread in threads:
+        thread.join(10)
+    assert [type(error) for error in caught] == [errors.NotInitializedError] * 3
+    with pytest.raises(errors.NotInitializedError):
+        future.result(timeout=10)
+
+
+def test_what_was_put_off_until_the_end_is_begun_in_the_session_it_was_called_in(monkeypatch):
+    """A finalizer's call, say, that the background thread has not come to."""
+    zray.init(num_cpus=1)
+    assert zray.get(double.remote(1)) == 2
+    runtime, started = _global_state.runtime(), []
+    monkeypatch.setattr(runtime.deferred, "begin", lambda: None)
+    monkeypatch.setattr(_global_state, "_start_node", lambda *given: started.append(given))
+    begun = []
+    for call in (partial(double.remote, 2), partial(zray.put, 3)):
+        runtime.deferred.add(lambda call=call: begun.append(call()) or begun[-1])
+    zray.shutdown()
+    assert [ref.client for ref in begun] == [runtime] * 2
+    assert not started

@@ -1,0 +1,40 @@
+"""The tests of tests/cluster/test_cli.py that need zray's internals."""
+
+from __future__ import annotations
+
+import json
+
+from tests.cluster.nodes import Place, line_of
+from tests.cluster.test_cli import BUSY
+
+STOP_AND_LOOK = """
+    import json, sys
+    import psutil
+    from zray.cli import nodes
+    from zray.host import node_directory
+
+    where, pids = sys.argv[1], [int(pid) for pid in sys.argv[2:]]
+
+    def lives(pid):
+        try:
+            return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return False
+
+    nodes.stop(where, force=False, as_json=True)
+    print(json.dumps([node_directory.holder_pid(where), list(filter(lives, pids))]))
+"""
+
+
+def test_the_moment_stop_returns_nothing_lives_and_a_node_may_start_there_again(
+    place: Place,
+) -> None:
+    """It looks in the process of stop: the start of another one would give the node time to end."""
+    place.start()
+    driver = place.launch(BUSY)
+    assert line_of(driver) == "ready"
+    pids = [str(process.pid) for process in place.processes()]
+    assert len(pids) >= 4
+    told = place.drive(STOP_AND_LOOK, str(place.node), *pids)
+    assert json.loads(told.splitlines()[-1]) == [None, []]
+    assert place.start()["pid"] not in map(int, pids)

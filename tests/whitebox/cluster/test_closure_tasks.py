@@ -1,0 +1,45 @@
+"""The tests of tests/cluster/test_closure_tasks.py that need zray's internals."""
+
+import threading
+
+import zray
+from zray import _global_state, remote_function
+from zray.client.core_worker import Runtime
+
+
+def test_each_gives_what_it_captured_and_the_node_knows_one_function(node):
+    refs = [zray.remote(lambda x, i=i: x + i).remote(1) for i in range(50)]
+    assert zray.get(refs, timeout=20) == list(range(1, 51))
+    classes = len(_global_state.runtime().session.tasks.classes)
+    refs = [zray.remote(lambda x, i=i: x - i).remote(1) for i in range(50)]
+    assert zray.get(refs, timeout=20) == [1 - i for i in range(50)]
+    assert len(_global_state.runtime().session.tasks.classes) <= classes + 2
+
+
+def test_two_threads_may_make_the_first_call_at_once(node, monkeypatch):
+    """One sends the function alone, the other as one of many while the first declares its own."""
+    number, refs = 5, []
+    add = zray.remote(lambda x: x + number)
+    export, pack = Runtime.export, remote_function.packed_spec
+    other_sends, is_sent = threading.Event(), threading.Event()
+    other = threading.Thread(target=lambda: refs.append(add.remote(1)))
+
+    def send(runtime, function):
+        if function is add.__wrapped__:
+            other.start()
+            assert other_sends.wait(20)
+        else:
+            other_sends.set()
+            assert is_sent.wait(20)
+        return export(runtime, function)
+
+    def go_on(spec):
+        if threading.current_thread() is not other:
+            is_sent.set()
+            other.join(20)
+        return pack(spec)
+
+    monkeypatch.setattr(Runtime, "export", send)
+    monkeypatch.setattr(remote_function, "packed_spec", go_on)
+    refs.append(add.remote(2))
+    assert zray.get([*refs, add.remote(3)], timeout=20) == [6, 7, 8]

@@ -1,0 +1,26 @@
+"""The tests of tests/cluster/test_lineage.py that need zray's internals."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import zray
+from tests.cluster.test_lineage import load
+from zray.cli.lineage import lineage_of
+from zray.state import ask
+
+
+def test_a_task_that_its_node_hears_of_while_it_is_asked_is_known(node: Any) -> None:
+    made = load.remote(1)
+    zray.get(made, timeout=20)
+    asked = []
+
+    def ask_early(what: str, **arguments: Any) -> Any:
+        asked.append(what)
+        answer = ask(what, **arguments)
+        if what == "lineage" and "why" not in asked:
+            answer["rows"] = {}
+        return answer
+
+    found = lineage_of(ask_early, made.hex())
+    assert found.steps[found.root].kind == "task"

@@ -1,0 +1,88 @@
+"""The tests of tests/cluster/test_recovery_callers.py that need zray's internals."""
+
+import pytest
+
+import zray
+from tests.cluster.test_recovery_callers import ROWS, Log, Relay, add_and_die, die_once
+from tests.waiting import wait_until
+from zray.store import journal_reader
+from zray.store.journal import Journal
+
+pytestmark = pytest.mark.node(num_cpus=3)
+
+
+def count_known(_log):
+    """Return how many makers an actor knows, in its worker."""
+    import gc
+
+    from zray.actors.replay.dedup_table import KnownCalls
+
+    return next(len(each.makers) for each in gc.get_objects() if type(each) is KnownCalls)
+
+
+def test_calls_of_tasks_that_are_over_are_forgotten(node):
+    @zray.remote
+    def add(log, row):
+        return zray.get(log.add.remote(row)), zray.get(log.__ray_call__.remote(count_known))
+
+    log = Log.remote()
+    found = zray.get([add.remote(log, row) for row in range(300)], timeout=30)
+    assert max(known for _row, known in found) > 0
+    wait_until(lambda: zray.get(log.__ray_call__.remote(count_known), timeout=20) == 0)
+
+
+def die_writing(_log, kind, *, is_written, path):
+    """Have this worker die once, as it writes a record of this kind into its journal."""
+    append = Journal.append
+
+    def write(journal, found, data):
+        if found == kind and not is_written:
+            die_once(path)
+        begin = append(journal, found, data)
+        if found == kind:
+            die_once(path)
+        return begin
+
+    Journal.append = write
+
+
+POINTS = [
+    *(
+        ("replay", journal_reader.CALLS),
+        ("replay", journal_reader.CANCELLED),
+        ("replay", journal_reader.CHECKPOINT),
+    ),
+    *(
+        ("replay", journal_reader.KNOWN),
+        ("state", journal_reader.CHECKPOINT),
+        ("state", journal_reader.KNOWN),
+    ),
+]
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+@pytest.mark.parametrize(("recovery", "kind"), POINTS)
+def test_wherever_a_journal_breaks_off_no_call_runs_twice(
+    node, tmp_path, recovery, kind, is_written
+):
+    log, died = Log.options(recovery=recovery).remote(), tmp_path / "log died"
+    dies = log.__ray_call__.remote(die_writing, kind, is_written=is_written, path=str(died))
+    zray.get(dies, timeout=20)
+    found = add_and_die.remote(log, str(tmp_path / "task died"), "task")
+    assert zray.get(found, timeout=30) == [0, 1, 2, 4, 5, 6]
+    wait_until(died.exists)
+    assert zray.get(log.all.remote(), timeout=20) == ROWS
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+@pytest.mark.parametrize("kind", [journal_reader.CALLS, journal_reader.CHECKPOINT])
+def test_wherever_the_journal_of_a_caller_breaks_off_no_call_runs_twice(
+    node, tmp_path, kind, is_written
+):
+    log, relay, died = Log.remote(), Relay.remote(), tmp_path / "relay died"
+    dies = relay.__ray_call__.remote(die_writing, kind, is_written=is_written, path=str(died))
+    zray.get(dies, timeout=20)
+    found = relay.add.remote(log, str(tmp_path / "died in the call"))
+    assert zray.get(found, timeout=30) == [0, 1, 2, 4, 5, 6]
+    wait_until(died.exists)
+    assert zray.get(log.all.remote(), timeout=20) == ROWS

@@ -1,0 +1,55 @@
+"""The tests of tests/cluster/test_served.py that need zray's internals."""
+
+from __future__ import annotations
+
+import pickle
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import zray
+from tests.cluster.serving import NAMESPACE, Program
+from tests.cluster.test_served import got, prices, program, quoted
+from zray import _global_state, errors
+
+__all__ = ["prices", "program"]  # Fixtures.
+
+
+class Opened:
+    """Leaves a file where it is unpickled."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def __reduce__(self) -> Any:
+        return Path.touch, (self.path,)
+
+
+def test_what_takes_data_only_unpickles_nothing(program: Program, tmp_path: Path) -> None:
+    assert program.do("embedded.serve('data', Prices(), data_only=True) and None") == "None"
+    prices = zray.get_actor("data", namespace=NAMESPACE)
+    assert got(prices.quote.remote("tea")) == 3.5
+    assert got(prices.nbytes.remote(array=np.zeros(1000))) == 8000
+    assert got(quoted.remote(prices)) == 3.5, "a handle that was sent sends data, too"
+    opened = tmp_path / "opened"
+    with pytest.raises(errors.SerializationError, match="only data can be sent here"):
+        prices.quote.remote(Opened(opened))
+    runtime, sent = _global_state.runtime(), pickle.dumps((Opened(opened),))
+    retries = prices.quote.options(retry_exceptions=[KeyError])._call_name
+    for name, arguments in (("quote", sent), (retries, sent), ("__ray_call__", sent)):
+        number = runtime._send_call(prices._route, name, 1, arguments, None, None, 0)
+        with pytest.raises(errors.SecurityError, match="data only"):
+            got(zray.ObjectRef(runtime, number))
+    assert not opened.exists()
+
+
+def test_nobody_runs_code_of_his_own_in_a_program_or_calls_what_it_hides(prices: Any) -> None:
+    with pytest.raises(errors.SecurityError, match="__ray_call__"):
+        got(prices.__ray_call__.remote(lambda value: value.table))
+    runtime = _global_state.runtime()
+    for name in ("_hidden", "__init__", "table"):
+        number = runtime._send_call(prices._route, name, 1, pickle.dumps(()), None, None, 0)
+        with pytest.raises(errors.SecurityError, match=name):
+            got(zray.ObjectRef(runtime, number))

@@ -1,0 +1,19 @@
+"""The tests of tests/cluster/test_sizes.py that need zray's internals."""
+
+from __future__ import annotations
+
+import pytest
+
+import zray
+from tests.cluster.test_sizes import task
+from zray.protocol import messages
+from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
+
+pytestmark = pytest.mark.usefixtures("node")
+
+
+def test_a_request_that_nobody_measured_is_refused_before_it_is_sent() -> None:
+    runtime = zray._global_state.runtime()
+    with pytest.raises(zray.exceptions.LocalProtocolError, match="INSPECT has"):
+        runtime.request(messages.INSPECT, "x" * CHANNEL_MESSAGE_BYTES_MAX, {})
+    assert zray.get(task.remote(), timeout=20) == 1

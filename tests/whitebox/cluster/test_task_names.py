@@ -1,0 +1,41 @@
+"""The tests of tests/cluster/test_task_names.py that need zray's internals."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import zray
+from tests.cluster.test_task_names import TIMEOUT_S, told
+from zray import _global_state
+from zray.actors.methods.instance import METHODS_KEPT_MAX
+
+pytestmark = pytest.mark.usefixtures("node")
+
+
+def test_thousands_of_names_make_one_class() -> None:
+    classes = _global_state.runtime().session.tasks.classes
+    before = len(classes)
+    found = zray.get([told.options(name=f"task {i}").remote(i) for i in range(3000)])
+    assert found == [(f"task {i}", (i,), {}) for i in range(3000)]
+    assert len(classes) <= before + 1
+
+
+@zray.remote
+class Named:
+    async def name(self) -> Any:
+        return zray.get_runtime_context().get_task_name()
+
+    def methods_kept(self) -> int:
+        import gc
+
+        return sum(type(each).__name__ == "Method" for each in gc.get_objects())
+
+
+def test_an_actor_does_not_keep_all_names_that_its_calls_have_had() -> None:
+    actor = Named.options(max_concurrency=2).remote()
+    names = [f"call {i}" for i in range(3 * METHODS_KEPT_MAX)]
+    refs = [actor.name.options(name=name).remote() for name in names]
+    assert zray.get(refs, timeout=TIMEOUT_S) == names
+    assert zray.get(actor.methods_kept.remote(), timeout=TIMEOUT_S) <= METHODS_KEPT_MAX + 2

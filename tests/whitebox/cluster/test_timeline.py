@@ -1,0 +1,37 @@
+"""The tests of tests/cluster/test_timeline.py that need zray's internals."""
+
+from collections import Counter
+
+import zray
+from tests.cluster.test_timeline import Calls, node
+from zray.state import ask
+
+__all__ = ["node"]  # Fixtures.
+
+
+def test_a_flood_is_bounded_and_what_is_left_out_is_counted():
+    class Flooded(Calls):
+        def shrink(self, rows_max):
+            # So that a few calls are a flood on the slowest machine.
+            buffer = zray._global_state.runtime().on_due.__self__.buffer
+            buffer._rows_max = buffer._crowded = rows_max
+
+    actor = zray.remote(Flooded).remote()
+    zray.get(actor.shrink.remote(100))
+    calls = 5000  # Two methods by turns: no two calls are of one stretch.
+    refs = [(actor.quick if at % 2 else actor.other).remote() for at in range(calls)]
+    zray.get(refs)
+    pid = zray.get(actor.quick.remote())
+    trace = zray.timeline()
+    kept = Counter()
+    for each in trace:
+        if each["ph"] == "X" and each["args"]["pid"] == pid:
+            kept[each["name"]] += each["args"]["tasks"]
+    dropped = sum(
+        each["args"]["count"]
+        for each in trace
+        if each.get("cat") == "events_dropped" and each["args"]["pid"] == pid
+    )
+    assert dropped > 0
+    assert kept["Flooded.quick"] + kept["Flooded.other"] + dropped == calls + 1
+    assert ask("status")["gcs"]["events_unsent"] >= dropped

@@ -1,0 +1,29 @@
+"""The tests of tests/cluster/test_util_executor.py that need zray's internals."""
+
+import pytest
+
+from tests.cluster.test_util_executor import executor, wait_for
+from zray.util.executor import _Ahead
+
+__all__ = ["executor"]  # Fixtures.
+
+pytestmark = pytest.mark.usefixtures("node")
+
+
+def test_a_result_that_is_told_of_twice_is_taken_once(executor, tmp_path):
+    first = executor.submit(wait_for, tmp_path / "go")
+    (key,) = executor._under_way
+    executor._arrived.extend([key, key])
+    (tmp_path / "go").touch()
+    assert first.result(20) == tmp_path / "go"
+    assert executor.submit(abs, -1).result(20) == 1
+
+
+def test_room_grows_while_calls_are_quick_and_shrinks_when_they_are_not():
+    ahead = _Ahead(2)
+    now, counts = 100.0, []
+    for took_s in (1.0, 0.001, 0.001, 0.01, 0.05, 1.0, 1.0, 1.0, 1.0):
+        now += took_s
+        ahead.ended(ahead.count, now)
+        counts.append(ahead.count)
+    assert counts == [4, 16, 64, 256, 256, 64, 16, 4, 4]

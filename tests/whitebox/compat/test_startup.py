@@ -1,0 +1,33 @@
+"""The tests of tests/compat/test_startup.py that need zray's internals."""
+
+import io
+import sys
+
+import zray as ray
+from tests.waiting import wait_until
+from zray import _global_state
+
+
+def test_a_worker_that_is_told_to_retire_before_its_task_is_cleaned_up_stays(tmp_path):
+    may_end = tmp_path / "may_end"
+
+    @ray.remote(num_cpus=0)
+    def inner():
+        wait_until(may_end.exists, 30)
+        return "done"
+
+    class SlowLog(io.StringIO):
+        def __del__(self):
+            # The worker drops this stream after it has sent the task's result.
+            _global_state.runtime().flush()
+            wait_until(lambda: self.worker.exiting, 10)
+            may_end.touch()
+
+    @ray.remote(max_calls=1)
+    def outer():
+        sys.stdout = SlowLog()
+        sys.stdout.worker = _global_state.runtime().worker_message.__self__.workplace
+        return [inner.remote()]
+
+    (ref,) = ray.get(outer.remote(), timeout=20)
+    assert ray.get(ref, timeout=20) == "done"

@@ -1,0 +1,52 @@
+"""The tests of tests/multinode/test_remote_drivers.py that need zray's internals."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import zray
+from tests.cluster.nodes import Place
+from tests.leaks import Snapshot
+from tests.multinode.test_remote_drivers import address_of, refused
+from zray.net.curve import ClusterKeys
+from zray.protocol.limits import PROTOCOL_VERSION
+from zray.protocol.roles import Role
+from zray.testing import Cluster
+
+
+def test_a_key_that_was_revoked(no_leaks: Snapshot, tmp_path: Path) -> None:
+    with Cluster() as cluster:
+        cluster.add_node(num_cpus=1)
+        assert cluster.keys is not None
+        keys = ClusterKeys.load(cluster.keys)
+        exported = keys.export(str(tmp_path / "client"), Role.CLIENT)
+        keys.revoke(exported.pair(Role.CLIENT).public)
+        said = refused(address_of(cluster), keys=exported.directory)
+    assert "it does not know our key" in said
+
+
+OTHER_VERSION = """
+import zray.protocol.limits
+zray.protocol.limits.PROTOCOL_VERSION = 99
+"""
+
+
+def test_another_version(place: Place, cluster: Cluster) -> None:
+    cluster.add_node(num_cpus=1)
+    assert cluster.keys is not None
+    (place.folder / "sitecustomize.py").write_text(OTHER_VERSION)
+    path = os.pathsep.join([str(place.folder), *sys.path])
+    child = place.launch(
+        "import sys, zray; zray.init(sys.argv[1], keys=sys.argv[2])",
+        *(address_of(cluster), cluster.keys),
+        embedded=True,
+        env={"PYTHONPATH": path},
+    )
+    _out, err = child.communicate(timeout=40)
+    assert "NodeStartError" in err
+    release = f"zray {zray.__version__}"
+    assert f"it runs another release of zray (protocol {PROTOCOL_VERSION})" in err
+    assert f"this is {release} (protocol 99)" in err
+    assert "same release" in err
