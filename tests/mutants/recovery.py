@@ -11,7 +11,7 @@ _RECOVERY = "tests/cluster/test_recovery.py::"
 _SHARED = "tests/cluster/test_recovery_shared.py::"
 _CALLERS = "tests/cluster/test_recovery_callers.py::"
 _JOURNAL = "tests/zray/store/test_journal.py::"
-_CRASH = "tests/cluster/test_crash_points.py"
+_CRASH = "tests/whitebox/cluster/test_crash_points.py"
 _NODES = "tests/multinode/test_recovery.py::"
 
 RECOVERY = (
@@ -171,7 +171,8 @@ RECOVERY = (
         "actors/replay/idempotent_calls.py",
         '                self._tell(route, Mark(b"", 0, makers))\n',
         "                pass\n",
-        _CALLERS + "test_calls_of_tasks_that_are_over_are_forgotten",
+        "tests/whitebox/cluster/test_recovery_callers.py::"
+        "test_calls_of_tasks_that_are_over_are_forgotten",
     ),
     Fault(
         "what a maker's state holds goes with its worker",
@@ -213,7 +214,7 @@ RECOVERY = (
         "brokers/handlers/commands.py",
         "remove_journal(node.directory, actor)",
         "pass",
-        _RECOVERY + "test_a_journal_ends_with_its_actor",
+        "tests/whitebox/cluster/test_recovery.py::test_a_journal_ends_with_its_actor",
     ),
     Fault(
         "the next life does not wait until the last one has certainly stopped",

@@ -10,7 +10,8 @@ from tests.cluster.test_platforms import run
 BREAK_WORKERS = """
 import sys
 if "zygote" in sys.orig_argv:
-    from zray.actors import math_threads, task_runner
+    from zray.actors.runtime_env import thread_limits
+    from zray.actors.tasks import task_executor
 
     def broken(*_arguments):
         raise OSError("broken between tasks")
@@ -33,8 +34,8 @@ for ref in refs:
 @pytest.mark.parametrize(
     ("method", "kind"),
     [
-        ("math_threads.MathThreads.follow", "OSError"),
-        ("task_runner.TaskRunner.run", "zray.exceptions.WorkerCrashedError"),
+        ("thread_limits.MathThreads.follow", "OSError"),
+        ("task_executor.TaskRunner.run", "zray.exceptions.WorkerCrashedError"),
     ],
 )
 def test_an_error_between_two_tasks_fails_a_task_with_that_error(place, method, kind):

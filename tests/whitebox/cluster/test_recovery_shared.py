@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 import zray
-from tests.cluster import test_crash_points as crash_points
 from tests.cluster.test_recovery_shared import Log, kill_worker
 from tests.waiting import wait_until
+from tests.whitebox.cluster import test_crash_points as crash_points
 from zray import _global_state
 from zray.errors import ActorDiedError
 
