@@ -1,6 +1,7 @@
 """The page: what it costs a node that works at its full rate, with a viewer and without.
 
-What    Short tasks without a pause, in turns with one viewer of `zray-node page` and with none:
+What    Short tasks without a pause, in turns with one viewer of `zray-node dashboard` and with
+        none:
         tasks a second, the CPU time of the node, the memory of the page's process.
 Never   opens a browser: a viewer reads what a browser would.
 """
@@ -39,7 +40,7 @@ def work() -> None:
 @contextmanager
 def page(bench: Bench) -> Iterator[tuple[psutil.Process, str]]:
     """Serve the page; yields its process and address."""
-    command = [COMMAND, "page", "--dir", bench.address, "--port", "0"]
+    command = [COMMAND, "dashboard", "--dir", bench.address, "--port", "0"]
     served = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     assert served.stdout is not None
     try:

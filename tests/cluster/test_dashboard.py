@@ -106,7 +106,7 @@ def program(node: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Non
 def address(program: None) -> Iterator[str]:
     """Serve the page as its command does; returns the address that it prints."""
     directory = probes.node_directory()
-    command = [*COMMAND, "page", "--dir", directory, "--port", "0"]
+    command = [*COMMAND, "dashboard", "--dir", directory, "--port", "0"]
     page = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
         assert page.stdout is not None
@@ -226,7 +226,7 @@ def test_without_the_token_in_a_frame_or_by_another_name_nothing_is_seen(
     bare = f"http://{parts.netloc}/"
     tab.goto(bare)
     until(tab, "document.getElementById('link').textContent === 'not let in'")
-    assert "zray-node page" in tab.locator("#notice").text_content()
+    assert "zray-node dashboard" in tab.locator("#notice").text_content()
     assert tab.evaluate("Boolean(shown.nodes)") is False
     tab.goto(address)  # In the same tab, where the browser itself sees no other page.
     tab.locator("#link.on").wait_for()
@@ -299,7 +299,7 @@ def test_a_node_that_stands_still_is_told_of_and_the_page_goes_on_when_it_answer
 
 def run_page(address: str, *arguments: str, path: str = "") -> subprocess.CompletedProcess[str]:
     directory = probes.node_directory()
-    command = [*COMMAND, "page", "--dir", directory, *arguments]
+    command = [*COMMAND, "dashboard", "--dir", directory, *arguments]
     env = {**os.environ, "PYTHONPATH": os.pathsep.join((path, str(Path.cwd())))}
     return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, env=env)
 

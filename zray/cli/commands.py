@@ -16,7 +16,7 @@ from zray import errors
 from zray.cli import nodes
 from zray.cli.exit_codes import guarded
 from zray.cli.gcs import app as gcs_app
-from zray.cli.help_format import Command
+from zray.cli.help_format import Command, Group, RootGroup
 from zray.cli.keys import app as keys_app
 from zray.cli.options import (
     Address,
@@ -230,12 +230,12 @@ def list_rows(
 @app.command(
     epilog="""Examples:
 
-    zray-node page
-    zray-node page --open --port 6390
-    zray-node page --host 10.0.0.7 --certificate page.crt --key page.key
+    zray-node dashboard
+    zray-node dashboard --open --port 6390
+    zray-node dashboard --host 10.0.0.7 --certificate page.crt --key page.key
 """
 )
-def page(
+def dashboard(
     port: Annotated[int | None, typer.Option(help="Default: 6390, or one that is free.")] = None,
     opens: Annotated[bool, typer.Option("--open", help="Show it in your browser.")] = False,
     host: Annotated[
@@ -658,7 +658,11 @@ def bench(
     raise typer.Exit(bench.bench(num_cpus, quick=quick, as_json=as_json))
 
 
+# "page" is the earlier name of the command; scripts may still use it.
+app.command("page", hidden=True)(dashboard)
+
 for _group in (app, keys_app, gcs_app):
+    _group.info.cls = RootGroup if _group is app else Group
     for _command in _group.registered_commands:
         _command.cls = Command
 

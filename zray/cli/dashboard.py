@@ -1,4 +1,4 @@
-"""What `zray-node page` does: the page of a node, in a process beside it.
+"""What `zray-node dashboard` does: the page of a node, in a process beside it.
 
 What    Serves until it is stopped; says what to install where that is missing.
 Never   is a driver of the node, or keeps it alive.

@@ -9,7 +9,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from typer.core import TyperCommand
+from typer.core import TyperCommand, TyperGroup
+
+PANELS = {
+    "Nodes and clusters": ("start", "stop", "drain", "launch", "gcs"),
+    "Programs": ("run", "gateway"),
+    "Monitoring": ("status", "list", "logs", "dashboard"),
+    "Diagnostics": ("why", "lineage", "debug", "replay", "doctor", "bench"),
+    "Security": ("keygen", "keys"),
+}
+"""The headings of `zray-node --help` and their commands, in display order."""
 
 
 class Command(TyperCommand):
@@ -23,8 +32,33 @@ class Command(TyperCommand):
 
     def get_params(self, ctx: Any) -> list[Any]:
         """Return the parameters, that of --help too."""
-        params: list[Any] = list(super().get_params(ctx))
-        for each in params:
-            if getattr(each, "is_flag", False) and each.metavar is None:
-                each.metavar = " "
-        return params
+        return _without_flag_placeholders(super().get_params(ctx))
+
+
+class Group(TyperGroup):
+    """A command of zray-node that has subcommands."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        """Return the parameters, including --help."""
+        return _without_flag_placeholders(super().get_params(ctx))
+
+
+class RootGroup(Group):
+    """The zray-node command itself, which lists its subcommands under the headings of PANELS."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        ordered: dict[str, Any] = {}
+        for panel, names in PANELS.items():
+            for name in names:
+                ordered[name] = self.commands[name]
+                ordered[name].rich_help_panel = panel
+        self.commands = {**ordered, **self.commands}
+
+
+def _without_flag_placeholders(params: list[Any]) -> list[Any]:
+    """Blank the value placeholder of each flag, which typer would print as <bool>."""
+    for param in params:
+        if getattr(param, "is_flag", False) and param.metavar is None:
+            param.metavar = " "
+    return params

@@ -1,8 +1,8 @@
-"""The page that shows what runs, and /metrics: what `zray-node page` serves.
+"""The page that shows what runs, and /metrics: what `zray-node dashboard` serves.
 
 What    A process beside a node, which asks it once a second while somebody looks.
 Never   changes anything; is imported by what runs tasks: starlette, uvicorn and prometheus-client
-        are for it alone (the extra "page").
+        are for it alone (the extra "dashboard").
 
 Map (P = pure machine, S = shell)
 

@@ -57,7 +57,10 @@ class Guard:
             headers: names in lower case; some may be there twice.
         """
         if not self._is_ours([value for name, value in headers if name == "host"]):
-            return 421, "this page has another name: open the address that `zray-node page` printed"
+            return (
+                421,
+                "this page has another name: open the address that `zray-node dashboard` printed",
+            )
         if method not in _METHODS:
             return 405, "this page changes nothing: GET and HEAD are all there is"
         known = dict(headers)
@@ -71,7 +74,10 @@ class Guard:
             return None
         shown = known.get("authorization", "").removeprefix("Bearer ").encode(errors="replace")
         if not hmac.compare_digest(shown, self._token):
-            return 401, "no token, or an old one: open the address that `zray-node page` printed"
+            return (
+                401,
+                "no token, or an old one: open the address that `zray-node dashboard` printed",
+            )
         return None
 
     def _is_ours(self, hosts: list[str]) -> bool:

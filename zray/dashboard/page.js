@@ -501,7 +501,7 @@ async function listen() {
   if (answer.status === 401) {
     say("not let in", "off");
     $("notice").hidden = false;
-    $("notice").textContent = "This tab has no token, or an old one. Run “zray-node page” and open"
+    $("notice").textContent = "This tab has no token, or an old one. Run “zray-node dashboard” and open"
       + " the address that it prints.";
     return false;
   }

@@ -1,7 +1,7 @@
 """Figures of your own: Counter, Gauge and Histogram, as Ray has them.
 
 What    Tasks, actors and drivers change them; the node adds them up, and `/metrics` of
-        `zray-node page` gives them to Prometheus as zray_NAME.
+        `zray-node dashboard` gives them to Prometheus as zray_NAME.
 Never   waits for the node: a change arrives there half a second later.
 """
 

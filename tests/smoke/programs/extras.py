@@ -27,7 +27,7 @@ for _ in range(30):  # Long enough for an episode to end.
     assert (ours.step(actions)[0] == reference.step(actions)[0]).all()
 ours.close()
 
-command = [sys.executable, "-m", "zray.cli", "page", "--dir", node.address, "--port", "0"]
+command = [sys.executable, "-m", "zray.cli", "dashboard", "--dir", node.address, "--port", "0"]
 with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as page:
     try:
         url, _, token = page.stdout.readline().strip().partition("#")

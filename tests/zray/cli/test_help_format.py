@@ -1,0 +1,46 @@
+"""The command groups, the hidden alias and the value placeholders of `zray-node --help`."""
+
+import re
+
+import pytest
+import typer
+from typer.testing import CliRunner
+
+from zray.cli import dashboard, nodes
+from zray.cli.commands import app
+from zray.cli.help_format import PANELS
+
+
+def help_text(*command):
+    result = CliRunner().invoke(app, [*command, "--help"], env={"COLUMNS": "200"})
+    assert result.exit_code == 0, result.output
+    return re.sub(r"\x1b\[[\d;]*m", "", result.output)
+
+
+def test_help_lists_every_command_under_its_heading():
+    panels = re.findall(r"[╭┌]─ ([\w ]+) ─(.*?)[╰└]", help_text(), flags=re.DOTALL)
+    listed = [(title, tuple(re.findall(r"(?m)^│ (\w+)", body))) for title, body in panels]
+    assert listed == [("Options", ()), *PANELS.items()]
+
+
+def test_page_is_the_only_hidden_command_and_has_the_flags_of_dashboard():
+    commands = typer.main.get_command(app).commands
+    assert [name for name, command in commands.items() if command.hidden] == ["page"]
+    flags = {name: [each.opts for each in commands[name].params] for name in ("page", "dashboard")}
+    assert flags["page"] == flags["dashboard"]
+
+
+@pytest.mark.parametrize("name", ["dashboard", "page"])
+def test_both_names_serve_the_dashboard(name, monkeypatch):
+    served = []
+    monkeypatch.setattr(nodes, "running", lambda directory: directory)
+    monkeypatch.setattr(dashboard, "page", lambda *arguments: served.append(arguments) or 0)
+    result = CliRunner().invoke(app, [name, "--dir", "node", "--port", "7", "--open"])
+    assert result.exit_code == 0, result.output
+    ((directory, options),) = served
+    assert (directory, options["port"], options["opens"]) == ("node", 7, True)
+
+
+@pytest.mark.parametrize("command", ["", "start", "keys", "keys list", "gcs", "gcs backup"])
+def test_flags_have_no_value_placeholder(command):
+    assert "<bool>" not in help_text(*command.split())
