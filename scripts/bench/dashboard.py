@@ -1,8 +1,7 @@
 """The page: what it costs a node that works at its full rate, with a viewer and without.
 
 What    Short tasks without a pause, in turns with one viewer of `zray-node dashboard` and with
-        none:
-        tasks a second, the CPU time of the node, the memory of the page's process.
+        none: tasks a second, the CPU time of the node, the memory of the page's process.
 Never   opens a browser: a viewer reads what a browser would.
 """
 
