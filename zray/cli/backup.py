@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from zray import errors
-from zray.cli import restore, nodes
+from zray.cli import nodes, restore
 from zray.cli.options import Dir, Json, Keys
 from zray.host.backup_file import BackupFile
 from zray.launch.admin_client import Observer

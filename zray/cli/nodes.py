@@ -20,7 +20,8 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from zray import errors
-from zray.cli import join, restore as new_cluster
+from zray.cli import join
+from zray.cli import restore as new_cluster
 from zray.cli.cleanup import node_directories
 from zray.host import node_directory
 from zray.host.node_release import other_release
