@@ -34,12 +34,12 @@ def note_child(runtime: Runtime, number: int) -> None:
     if execution is None:
         return
     if execution.values is not None:
-        runtime.origins.submitted(execution, number)
+        runtime.lineage.submitted(execution, number)
     children = execution.children
     if children is None:
         execution.children = children = [number]
         if execution.values is None:
-            runtime.origins.submits(execution, children)
+            runtime.lineage.submits(execution, children)
         return
     children.append(number)
     if len(children) % _CHILDREN_KEPT == 0:
@@ -48,7 +48,7 @@ def note_child(runtime: Runtime, number: int) -> None:
         with runtime.lock:
             execution.children = [each for each in children if _runs(runtime, each)]
         if execution.values is None:
-            runtime.origins.submits(execution, execution.children)
+            runtime.lineage.submits(execution, execution.children)
 
 
 def _runs(runtime: Runtime, number: int) -> bool:
@@ -68,6 +68,6 @@ def cancel_children(runtime: Runtime, children: list[int] | None) -> None:
             if batch is not None:
                 for low, high in list(batch.missing()):
                     for item in range(low, high):
-                        runtime.cancel_number(batch.first + item, recursive=True)
+                        runtime.tasks.cancel_number(batch.first + item, recursive=True)
         else:
-            runtime.cancel_number(number, recursive=True)
+            runtime.tasks.cancel_number(number, recursive=True)

@@ -15,7 +15,6 @@ from collections.abc import Mapping
 from typing import Any, Protocol
 
 from zray.client.core_worker import Runtime
-from zray.protocol import frames, messages
 from zray.protocol.limits import EDGE_BACKLOG_BYTES_MAX, RESULT_LINGER_US
 from zray.store.started_calls import Notes
 
@@ -74,24 +73,22 @@ class Workplace(ABC):
     @property
     def is_full(self) -> bool:
         """Whether so much waits for callers who do not read that nothing more is to begin."""
-        return self.runtime.inbox.backlog_bytes > EDGE_BACKLOG_BYTES_MAX
+        return self.runtime.connection.transport.backlog_bytes > EDGE_BACKLOG_BYTES_MAX
 
     @property
     def has_sent_all(self) -> bool:
         """Whether all results are the kernel's: our death can't take them along."""
-        outbox, inbox = self.runtime.session.outbox, self.runtime.inbox
+        outbox, inbox = self.runtime.session.outbox, self.runtime.connection.transport
         return not (self.outbound.unsent or outbox.messages or inbox.backlog_bytes)
 
     def may_wait_until(self) -> float:
         """Return when results are to leave that wait for those of what is about to run."""
-        self.runtime.background.arm_late()  # That may take long.
+        self.runtime.timers.arm_late()  # That may take long.
         return self.outbound.since + LINGER_S if self.outbound.unsent else 0.0
 
     def wake_main(self) -> None:
         """End the main thread's wait: a message to our own inbox."""
-        runtime = self.runtime
-        runtime.peers.connect(runtime.process, runtime.inbox.endpoint)
-        runtime.peers.send(runtime.process, frames.pack(messages.PING))
+        self.runtime.connection.wake_reader()
 
     @abstractmethod
     def load_code(self, identity: bytes) -> Any:

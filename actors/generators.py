@@ -11,6 +11,7 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any
 
+from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.ids import return_number
 
 from .tasks.cancellation import END, advance
@@ -94,7 +95,7 @@ class Streams:
                 loop.call_soon_threadsafe(moved.set)
 
         outbound.on_consumed(client, number, wake)
-        outbound.runtime.flush()
+        outbound.runtime.sender.flush()
         while not outbound.has_room(client, number, index, backlog):
             moved.clear()
             if not outbound.has_room(client, number, index, backlog):
@@ -106,6 +107,7 @@ def iterator_of(produced: Any) -> Iterator[Any]:
     return _Driven(produced) if hasattr(produced, "__anext__") else iter(produced)
 
 
+@calls_user_code
 async def each_of(produced: Any) -> AsyncIterator[Any]:
     """Yield the values of a generator, async or not."""
     if hasattr(produced, "__anext__") or hasattr(produced, "__aiter__"):
@@ -124,15 +126,18 @@ class _Driven(Iterator[Any]):
         self._produced = produced
         self._loop = asyncio.new_event_loop()
 
+    @calls_user_code
     def __next__(self) -> Any:
         try:
             return self._loop.run_until_complete(self._next())
         except StopAsyncIteration:
             raise StopIteration from None
 
+    @calls_user_code
     async def _next(self) -> Any:
         return await self._produced.__anext__()
 
+    @calls_user_code
     def close(self) -> None:
         close = getattr(self._produced, "aclose", None)
         try:

@@ -52,9 +52,10 @@ class Outbound:
         """How long the next ones wait for company. Each message wakes the caller and the node, or
         six threads on the way to another node: a stream of quick results gathers for longer the
         longer it lasts. They leave at once when nothing is left to do."""
-        self.answers = Answers(runtime.node)
+        self._node = runtime.connection.node
+        self.answers = Answers(self._node)
         self._far = self.answers.running
-        self._first = (*runtime.unsent, runtime.questions.ahead)
+        self._first = (*runtime.sender.unsent, runtime.rpc.queue.prefetches)
         """What has to leave ahead of a reply."""
         self._credit: dict[tuple[bytes, int], int] = {}
         """Items consumed, by generator; -1: its consumer has gone."""
@@ -103,9 +104,9 @@ class Outbound:
     def flush(self) -> None:
         """Send what is unsent: mostly one reply, and nothing that has to leave ahead of it."""
         runtime, unsent = self.runtime, self.unsent
-        lock = runtime.send_lock
+        lock = runtime.connection.send_lock
         if any(self._first) or lock._is_owned() or not lock.acquire(False):
-            runtime.flush()
+            runtime.sender.flush()
             return
         try:
             if len(unsent) == 1 and len(unsent[0]) == 4:
@@ -115,19 +116,19 @@ class Outbound:
                     fields = ([number], [found], special)
                     header = packb((PROTOCOL_VERSION, messages.REPLIES, 0, *fields))
                 else:
-                    row = _replies(client, [number], [found], special, node=runtime.node)
+                    row = _replies(client, [number], [found], special, node=self._node)
                     _client, header, payloads = row
                 if client in self._far:
                     self.answers.left(client, (number,), (found,))
-                runtime.peers.send(client, header, payloads, unsent.pop)
-                if runtime.forwarded:
-                    runtime.send_forwarded()
-                background = runtime.background
-                background.last_flush = background.quiet_since = time.monotonic()
+                runtime.connection.transport.send(client, header, payloads, unsent.pop)
+                if runtime.sender.forwarded:
+                    runtime.sender.send_forwarded()
+                timers = runtime.timers
+                timers.flush_began = timers.flush_ended = time.monotonic()
                 return
         finally:
             lock.release()
-        runtime.flush()
+        runtime.sender.flush()
 
     def gather(self) -> None:
         """Turn what is unsent into messages of the outbox. The caller holds the session's lock.
@@ -142,7 +143,7 @@ class Outbound:
             self.linger_s = _LINGER_S
             if self._far:
                 self.answers.left(client, (number,), (found,))
-            row = _replies(client, [number], [found], special, node=self.runtime.node)
+            row = _replies(client, [number], [found], special, node=self._node)
             run_all(map(called, (outbox.messages.append, unsent.__delitem__), (row, 0)))
             return
         gathered = unsent[:]
@@ -155,7 +156,7 @@ class Outbound:
         replies: dict[bytes, tuple[Any, Any]] = {}
         special_clients: set[bytes] = set()
         reports: list[list[Any]] = []
-        node, near, far = self.runtime.node, 0, 0
+        node, near, far = self._node, 0, 0
         if _are_replies_to_one(gathered):
             (client, *_), numbers, outcomes, specials = zip(*gathered, strict=True)
             replies[client], gathered = (numbers, outcomes), []
@@ -178,7 +179,7 @@ class Outbound:
                     far += count
                 if work.again:
                     again = (work.client, *fields, values)
-                    yield packed(self.runtime.node, messages.MADE_AGAIN, *again)
+                    yield packed(self._node, messages.MADE_AGAIN, *again)
                 elif isinstance(values, bytes):
                     if values:
                         yield packed(work.client, messages.MAP_RESULTS, *fields, payloads=(values,))
@@ -207,7 +208,7 @@ class Outbound:
                 part = slice(at, at + CALLS_MAX)
                 yield _replies(client, numbers[part], outcomes[part], is_special, node=node)
         if reports:
-            yield packed(self.runtime.node, messages.FINISHED, reports)
+            yield packed(self._node, messages.FINISHED, reports)
         is_stream = far >= _STREAM_MIN or near >= _NEAR_STREAM_MIN
         self.linger_s = min(2 * self.linger_s, _LINGER_MAX_S) if is_stream else _LINGER_S
 
@@ -225,7 +226,7 @@ class Outbound:
                 0,
                 payloads=(packb(found),),
             )
-        self.runtime.flush()
+        self.runtime.sender.flush()
 
     # -- generators ------------------------------------------------------------------------------
 
@@ -237,7 +238,7 @@ class Outbound:
         """Send one item at once: its consumer may be waiting for it."""
         with self.runtime.lock:
             self.runtime.session.outbox.message(client, messages.YIELDED, number, index, outcome)
-        self.runtime.flush()
+        self.runtime.sender.flush()
 
     def yield_item(
         self, client: bytes, number: int, index: int, outcome: bytes, backlog: int
@@ -245,7 +246,9 @@ class Outbound:
         """Send one item; waits while the consumer is ``backlog`` behind. False: it has gone."""
         self.send_item(client, number, index, outcome)
         if not self.has_room(client, number, index + 1, backlog):
-            self.runtime.wait_until(lambda: self.has_room(client, number, index + 1, backlog))
+            self.runtime.receiver.wait_until(
+                lambda: self.has_room(client, number, index + 1, backlog)
+            )
         return not self.is_abandoned(client, number)
 
     def has_room(self, client: bytes, number: int, sent: int, backlog: int) -> bool:

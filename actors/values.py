@@ -200,9 +200,9 @@ class Values:
         try:
             if known[0] == outcome.ELSEWHERE:
                 started = time.monotonic()
-                runtime.locate([key], Purpose.ARGUMENT)
+                runtime.waiter.locate([key], Purpose.ARGUMENT)
                 self.before_fetch()
-                runtime.await_keys([key], None, Purpose.ARGUMENT)
+                runtime.waiter.await_keys([key], None, Purpose.ARGUMENT)
                 known = runtime.results[key]
                 self.waited_s += time.monotonic() - started
             if part is None and known[0] == _STORED and identity in self.kept:
@@ -272,7 +272,9 @@ class Values:
         references = runtime.session.references
         if self.work is None:
             self.let_go_ahead()  # Of calls that were cancelled: an actor may never be idle.
-        answers = runtime.request(messages.HOLD, [identity, *self._next_unknown(identity)], True)
+        answers = runtime.rpc.request(
+            messages.HOLD, [identity, *self._next_unknown(identity)], True
+        )
         ((_identity, place), *others) = answers
         if others:
             with runtime.lock:
@@ -283,7 +285,7 @@ class Values:
             if (
                 self.work is None
             ):  # Those of tasks may go to other nodes yet: see actors/tasks/prefetch.py.
-                runtime.locate(list(self.ahead.values()), Purpose.PREFETCH)
+                runtime.waiter.locate(list(self.ahead.values()), Purpose.PREFETCH)
         if place is None:
             raise errors.ObjectLostError(
                 f"object {identity.hex()} is gone: its owner ended while the call was under way"
@@ -344,14 +346,14 @@ class Values:
                 else:
                     unknown.append(identity)
         if unknown:
-            answers = runtime.request(messages.HOLD, unknown, True)
+            answers = runtime.rpc.request(messages.HOLD, unknown, True)
             with runtime.lock:
                 for identity, place in answers:
                     if place is not None:
                         key = references.key_of(identity)
                         references.fetched(key, place)
                         keys[identity] = key
-        runtime.locate(list(keys.values()), Purpose.ARGUMENT)
+        runtime.waiter.locate(list(keys.values()), Purpose.ARGUMENT)
         return keys
 
     # -- results ---------------------------------------------------------------------------------
@@ -375,7 +377,7 @@ class Values:
         holder = node_of(client) if work is not None and work.again else client
         if encoded.nbytes > INLINE_BYTES_MAX:
             found = runtime.objects.write_result(encoded, identity, holder, held)
-            if work is not None and work.direct and runtime.welcome["in_cluster"]:
+            if work is not None and work.direct and runtime.connection.welcome["in_cluster"]:
                 # Tasks of threads come together, and the node is to run this one alone again.
                 call = unpackb(work.payload)[task_number_of(number) - work.first]
                 with runtime.lock:
@@ -395,5 +397,7 @@ class Values:
         if isinstance(error, ValueError) and "read-only" in str(error):
             error.add_note(_LOCKED)
         return outcome.error(
-            encode_exception(error, where=where, pid=os.getpid(), node_id=self.runtime.node.hex())
+            encode_exception(
+                error, where=where, pid=os.getpid(), node_id=self.runtime.connection.node.hex()
+            )
         )

@@ -19,6 +19,7 @@ from typing import Any
 from zray import _global_state
 from zray.client import debug_state
 from zray.client.core_worker import Runtime
+from zray.client.hooks import Hooks
 from zray.interrupts.atomic import called, run_all
 from zray.net.retry import patiently, start_thread
 from zray.options.table import JOURNALED
@@ -59,12 +60,12 @@ class Host:
     def __init__(
         self, directory: str, process: bytes, begun: tuple[int, int], *, around: Around
     ) -> None:
-        self.runtime = runtime = Runtime(directory, process, "worker")
+        self.lender = Lender(self._is_awaited, self._lend)
+        self.runtime = runtime = Runtime(directory, process, "worker", hooks=self._hooks())
         self.workplace = workplace = Worker(runtime, patiently(partial(Notes, *begun)), around)
         self.queue = workplace.queue
         self.classes: dict[tuple[bytes, int], TaskClass] = {}
         self.interrupts = Interrupts(runtime, workplace.wake_main)
-        self.lender = Lender(self._is_awaited, self._lend)
         self.tasks = TaskRunner(workplace, self.interrupts, self.lender)
         self.actors = ActorRunner(workplace)
         self.repeatable = RepeatableCalls(workplace)
@@ -82,21 +83,9 @@ class Host:
         """Whether we end when nobody needs us any more, and not at once."""
         self._waiting_threads = 0
         """Of the user's own, that wait in get."""
-        runtime.on_awaited = self.lender.awaits
-        runtime.on_resumed = self.lender.resumes
-        runtime.worker_message = self._on_message
-        runtime.before_flush = workplace.outbound.gather
-        runtime.on_held_up = self.tasks.held_up
-        runtime.on_look = self.tasks.long_tasks.look
-        runtime.on_blocked = self.report_blocked
-        runtime.patience_s = self.patience_s
-        runtime.child_made = lambda number: current_task.note_child(runtime, number)
-        runtime.execution = current_task.current
-        runtime.call_repeatable = self.repeatable.call
-        sources.set_fetch(workplace.fetch_code)
+        sources.set_fetch(runtime.functions.fetch)
         main_module.answer()
-        runtime.fetch_code = workplace.fetch_code  # type: ignore[method-assign]
-        runtime.lifeline_rules.update(
+        runtime.connection.control_handlers.update(
             {
                 messages.RECLAIM: self._on_reclaim,
                 messages.INTERRUPT: self._on_interrupt,
@@ -107,6 +96,24 @@ class Host:
             }
         )
         debug_state.install(runtime, Running(workplace, self.actors).details)
+
+    def _hooks(self) -> Hooks:
+        # The lambdas look up parts that are built on the runtime, and so do not exist yet.
+        return Hooks(
+            on_work=self._on_message,
+            before_flush=lambda: self.workplace.outbound.gather(),
+            on_blocked=self.report_blocked,
+            blocked_after_s=self.patience_s,
+            on_awaited=self.lender.awaits,
+            on_resumed=self.lender.resumes,
+            on_results_delayed=lambda: self.tasks.held_up(),
+            on_tick=lambda: self.tasks.long_tasks.look(),
+            send_reports=lambda: self.workplace.events.send(),
+            execution=current_task.current,
+            on_submitted=lambda number: current_task.note_child(self.runtime, number),
+            call_idempotent=lambda *call: self.repeatable.call(*call),
+            on_job=lambda job: self.workplace.join_job(job),
+        )
 
     # -- the main loop ---------------------------------------------------------------------------
 
@@ -125,7 +132,7 @@ class Host:
         items, stretch, values = self.queue.items, workplace.events.stretch, workplace.values
         values.keeper, values.wake_keeper = workplace.main_thread, workplace.stir
         unread, has_work, unfinished = (
-            runtime.inbox.kept,
+            runtime.connection.transport.kept,
             partial(bool, items),
             log_prefix.unfinished,
         )
@@ -153,14 +160,14 @@ class Host:
                     self.tasks.forget_sent()
                 if values.has_more:  # Who is never idle for long would keep all there ever were.
                     values.look_through()
-                    runtime.flush()
+                    runtime.sender.flush()
                 keeps = self.tasks.keeps_items or bool(values.kept) or self.repeatable.has_news
-                if keeps and not runtime.wait_for_work(has_work, _ITEMS_IDLE_S):
+                if keeps and not runtime.receiver.wait_for_work(has_work, _ITEMS_IDLE_S):
                     self.repeatable.tell()
                     self.tasks.let_go()
                     values.look_through(idle=True)
-                    runtime.flush()
-                runtime.wait_for_work(has_work)
+                    runtime.sender.flush()
+                runtime.receiver.wait_for_work(has_work)
                 continue
             try:
                 item = items.popleft()
@@ -192,14 +199,14 @@ class Host:
 
     def _finish(self) -> int:
         runtime, events = self.runtime, self.workplace.events
-        runtime.flush()
+        runtime.sender.flush()
         # What a task has submitted would end with us, though others may have its refs.
-        runtime.wait_until(lambda: not (self._may_stay and runtime.session.is_needed))
+        runtime.receiver.wait_until(lambda: not (self._may_stay and runtime.session.is_needed))
         events.stretch.close(time.monotonic())
         events.send()  # Before ACTOR_EXIT: the node ends this process when it has read that.
         self.actors.close()
-        runtime.flush()
-        runtime.drain_outbound(DRAIN_S)
+        runtime.sender.flush()
+        runtime.receiver.drain_outbound(DRAIN_S)
         runtime.close()
         _global_state.set_runtime(None)
         return 0
@@ -250,7 +257,7 @@ class Host:
                 workplace.await_room()
                 continue
             if substitute and self._resigns():
-                runtime.flush()
+                runtime.sender.flush()
                 return
             if not items:
                 if stretch is not None and stretch.count:
@@ -261,10 +268,10 @@ class Host:
                     workplace.outbound.flush()
                 floor = self.actors.floor
                 if floor is not None and floor.has_news:
-                    if not runtime.wait_for_work(is_awaited, _ITEMS_IDLE_S):
+                    if not runtime.receiver.wait_for_work(is_awaited, _ITEMS_IDLE_S):
                         floor.tell()
                     continue
-                runtime.wait_for_work(is_awaited)
+                runtime.receiver.wait_for_work(is_awaited)
                 continue
             self._perform_shared(stretch)
             workplace.linger()
@@ -336,7 +343,7 @@ class Host:
             if now == self._told_blocked or not (now is False or self._has_something_to_lend()):
                 return
             self._told_blocked = now
-            self.runtime.call(messages.BLOCKED if now else messages.UNBLOCKED)
+            self.runtime.sender.notify(messages.BLOCKED if now else messages.UNBLOCKED)
 
     def _has_something_to_lend(self) -> bool:
         """Whether the node gains by knowing: a CPU, or tasks queued behind the waiting one.
@@ -376,7 +383,7 @@ class Host:
         _version, kind, _payload_count, *fields = message
         if kind == messages.CALL:
             (rows, incarnation), now = fields, time.monotonic()
-            if payloads and node_of(sender) == self.runtime.node:
+            if payloads and node_of(sender) == self.runtime.connection.node:
                 self._accept(unpackb(payloads[0]))
             self._queue([ActorCall(sender, row, incarnation, now) for row in rows])
         elif kind == messages.RUN:
@@ -399,7 +406,7 @@ class Host:
 
         A message whose reader an exception cuts off is obeyed once more: it runs nothing twice.
         """
-        arrived = self.runtime.inbox.arrived
+        arrived = self.runtime.connection.transport.arrived
         run_all(map(called, (self.queue.items.extend, arrived.__delitem__), (items, 0)))
 
     def _on_run(self, sender: bytes, fields: list[Any], payloads: list[bytes]) -> None:
@@ -409,10 +416,12 @@ class Host:
         if task_class is None:
             task_class = self.classes[key] = TaskClass(spec, number)
         runtime = self.runtime
-        if not runtime.peers.knows(client) and mode < 2:
+        if not runtime.connection.transport.knows(client) and mode < 2:
             # A lease holder's mailbox lies beside ours.
-            runtime.peers.connect(client, f"ipc://{runtime.directory}/{client.hex()}")
-        direct = sender != runtime.node
+            runtime.connection.transport.connect(
+                client, f"ipc://{runtime.connection.directory}/{client.hex()}"
+            )
+        direct = sender != runtime.connection.node
         work = TaskRange(
             client, task_class, first, count, low, high, mode, payloads[0], gpus, direct=direct
         )
@@ -440,14 +449,14 @@ class Host:
     # -- the lifeline (background thread) ----------------------------------------------------------
 
     def _on_reclaim(self, count: int | None) -> None:
-        self.runtime.read_pending()
+        self.runtime.receiver.read_pending()
         self.tasks.held_up()  # The node would not ask where it had heard of what has ended.
         rows = self.queue.take_back(count)
-        self.runtime.call(messages.RECLAIMED, rows)
+        self.runtime.sender.notify(messages.RECLAIMED, rows)
 
     def _on_interrupt(self, client: bytes, first: int, item: int, recursive: bool) -> None:
         runtime = self.runtime
-        runtime.read_pending()
+        runtime.receiver.read_pending()
         work = self.queue.cancel(client, first, item, self._begun(first))
         if work is not None:
             self.tasks.cancel_waiting(work, item)
@@ -475,7 +484,7 @@ class Host:
         One that is not here has ended, or is still on its way: then it runs for nothing. To keep
         the word for it would stop a run that somebody asks for later.
         """
-        self.runtime.read_pending()
+        self.runtime.receiver.read_pending()
         self.queue.supersede(client, first, item)
         if self.queue.cancel(client, first, item, self._begun(first)) is None:
             execution = self.interrupts.request(client, first + item)
@@ -483,11 +492,11 @@ class Host:
                 current_task.cancel_children(self.runtime, execution.unwanted)
 
     def _on_end_actor(self, actor: bytes, incarnation: int, killed: bool) -> None:
-        self.runtime.read_pending()
+        self.runtime.receiver.read_pending()
         end = ActorEnd(actor, incarnation, killed=bool(killed))
         if end.killed:
             self.actors.kill(end)  # Now, not behind the calls that it is to prevent.
-            self.runtime.call(messages.ACTOR_KILLED, end.actor, end.incarnation)
+            self.runtime.sender.notify(messages.ACTOR_KILLED, end.actor, end.incarnation)
         else:
             self.queue.items.append(end)
         self.workplace.wake_main()
@@ -496,9 +505,11 @@ class Host:
         # A task's result leaves before context.main is cleared, so an EXIT that can wait may
         # arrive while the last task still seems to run.
         self._may_stay = reason in _WHEN_DONE
-        if self.runtime.node_died is not None or not (self._may_stay or current_task.main is None):
+        if self.runtime.connection.node_died is not None or not (
+            self._may_stay or current_task.main is None
+        ):
             # Nobody is left to report to, or user code is in the way: leave now.
-            self.workplace.leave_now(0 if self.runtime.node_died is None else 1)
+            self.workplace.leave_now(0 if self.runtime.connection.node_died is None else 1)
         self.workplace.leave(reason or "the node asked")
 
 

@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+from tests.offline import AllParts
 from zray.actors.values import Values
 from zray.client.slab import Slab
 from zray.interrupts.locks import StateLock
@@ -14,7 +15,7 @@ from zray.session.session import Session
 STORE_BYTES = 64 << 20
 
 
-class MemoryRuntime:
+class MemoryRuntime(AllParts):
     """Encodes arguments as a submitter does, and loads them as a worker does."""
 
     closed = False

@@ -45,20 +45,20 @@ def runtime() -> Runtime:
     current = _runtime
     if current is None:
         if _forked is not None:
-            _forked.check_usable()
+            _forked.connection.check_usable()
         init()
         current = _runtime
         assert current is not None
-    if current.node_died is not None:
-        current.check_usable()
+    if current.connection.node_died is not None:
+        current.connection.check_usable()
     return current
 
 
 def execution() -> Execution | None:
     """Return what the calling thread or coroutine is part of; None where no task or call runs."""
-    if _runtime is None or _runtime.execution is None:
+    if _runtime is None or _runtime.hooks.execution is None:
         return None
-    return _runtime.execution()
+    return _runtime.hooks.execution()
 
 
 def set_runtime(current: Runtime | None) -> None:
@@ -80,7 +80,7 @@ def _forget_in_child() -> None:
     if _runtime is not None:
         _forked, _runtime = _runtime, None
         _node, _directory = None, None
-        _forked.forked()
+        _forked.after_fork()
 
 
 os.register_at_fork(after_in_child=_forget_in_child)
@@ -89,7 +89,11 @@ os.register_at_fork(after_in_child=_forget_in_child)
 def is_initialized() -> bool:
     """Return whether this process is connected to a node."""
     current = _runtime
-    return current is not None and not current.closed and current.node_died is None
+    return (
+        current is not None
+        and not current.connection.closed
+        and current.connection.node_died is None
+    )
 
 
 def connect(
@@ -142,14 +146,14 @@ def connect(
         },
     )
     sys_path.begin()
-    made.namespace = namespace
-    made.env_vars = env_vars or {}
-    made.errors.is_on = errors_to_driver
+    made.job.namespace = namespace
+    made.job.env_vars = env_vars or {}
+    made.error_log.is_on = errors_to_driver
     from zray.client import driver_logs
     from zray.client.debug_state import install
 
     install(made)
-    made.lifeline_rules.update(driver_logs.driver_rules())
+    made.connection.control_handlers.update(driver_logs.driver_rules())
     if has_thread:
         made.start()
     return made
@@ -300,7 +304,7 @@ def _has_living_session() -> bool:
     Who waits in it is to hear of that death, though we may be the first to notice.
     """
     if _runtime is not None and not in_worker and not _node_lives(_runtime):
-        _runtime.node_died = _runtime.node_died or "its process ended"
+        _runtime.connection.node_died = _runtime.connection.node_died or "its process ended"
         shutdown()
     return is_initialized()
 
@@ -311,7 +315,7 @@ def _node_lives(current: Runtime) -> bool:
         return False
     from zray.launch import nodes
 
-    return nodes.node_lives(current.directory)
+    return nodes.node_lives(current.connection.directory)
 
 
 def _was_called_before() -> errors.SessionExistsError:
@@ -385,7 +389,7 @@ def _send(made: Runtime, around: dict[str, Any]) -> None:
     from zray.client.runtime_env import variables_of
 
     try:
-        made.env_vars = variables_of(made, around)
+        made.job.env_vars = variables_of(made, around)
     except BaseException:
         shutdown()
         raise
@@ -413,8 +417,10 @@ def _start_node(settings: dict[str, Any], base: str | None) -> str:
 
 def _context() -> Context:
     current = runtime()
-    totals = {name: amount / 10000 for name, amount in current.welcome["resources"].items()}
-    return Context(current.directory, current.node.hex(), totals)
+    totals = {
+        name: amount / 10000 for name, amount in current.connection.welcome["resources"].items()
+    }
+    return Context(current.connection.directory, current.connection.node.hex(), totals)
 
 
 def _program_ends() -> None:
@@ -422,8 +428,8 @@ def _program_ends() -> None:
 
     if not hasattr(sys, "ps1"):  # At a prompt the last error need not be the end of anything.
         _note_failure(getattr(sys, "last_value", None))
-        if _runtime is not None and not _runtime.program_failed:
-            _runtime.program_failed = None  # After sys.exit() only its status tells.
+        if _runtime is not None and not _runtime.job.failed:
+            _runtime.job.failed = None  # After sys.exit() only its status tells.
     thread_futures.program_ends()
     shutdown()
 
@@ -431,7 +437,7 @@ def _program_ends() -> None:
 def _note_failure(error: BaseException | None) -> None:
     """Have the list of jobs say that this program has failed, if it ends with this error."""
     if _runtime is not None and error is not None:
-        _runtime.program_failed = not isinstance(error, SystemExit) or error.code not in (None, 0)
+        _runtime.job.failed = not isinstance(error, SystemExit) or error.code not in (None, 0)
 
 
 def shutdown() -> None:

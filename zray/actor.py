@@ -197,11 +197,11 @@ class ActorClass(CalledWithOptions):
         if (
             runtime is None
             or runtime is not self._runtime
-            or runtime.captured_group is not self._group
+            or runtime.job.captured_group is not self._group
         ):
             runtime = self._prepare()
         options, details = self._options, self._details
-        if details["detached"] and runtime.is_elsewhere:
+        if details["detached"] and runtime.is_remote_driver:
             return self._remote_at_a_node(args, kwargs)
         if options.get_if_exists:
             return self._get_or_create(runtime, args, kwargs)
@@ -250,8 +250,8 @@ class ActorClass(CalledWithOptions):
         assert facts.exported is not None
         _runtime, class_id, refs = facts.exported
         if details["resources"] and runtime.session.tasks.open:
-            runtime.flush()  # These tasks come first: it keeps what they may need.
-        ref, route = runtime.create_actor(class_id, details, args, kwargs, keep=refs)
+            runtime.sender.flush()  # These tasks come first: it keeps what they may need.
+        ref, route = runtime.actors.create(class_id, details, args, kwargs, keep=refs)
         route.is_journaled = details.get("recovery") in JOURNALED
         route.has_order = _has_order(details)
         return ActorHandle(runtime, ref, self.__name__, details["methods"], route)
@@ -261,7 +261,7 @@ class ActorClass(CalledWithOptions):
         from zray._delegation import call_on_a_node, refs_in
 
         pending = {ref.id for ref in refs_in(*args, **kwargs) if not ref.done()}
-        source = _global_state.runtime().node
+        source = _global_state.runtime().connection.node
         return call_on_a_node("create_detached", _create, self, args, kwargs, source, pending)
 
     def _prepare(self) -> Runtime:
@@ -272,7 +272,7 @@ class ActorClass(CalledWithOptions):
         check_request(runtime, where, options.placement_request(), self.__name__, actor=True)
         facts = self._facts
         if facts.exported is None or facts.exported[0] is not runtime:
-            facts.exported = (runtime, *runtime.export(self._cls))
+            facts.exported = (runtime, *runtime.functions.export(self._cls))
         asynchronous, detached = facts.asynchronous, options.lifetime == "detached"
         self._details = {
             "class": self.__name__,
@@ -288,7 +288,7 @@ class ActorClass(CalledWithOptions):
             "async": asynchronous,
             "isolation": options.isolation,
             "name": options.name,
-            "namespace": options.namespace or runtime.namespace,
+            "namespace": options.namespace or runtime.job.namespace,
             "detached": detached,
             "env": variables_of(
                 runtime, options.runtime_env, gpus=options.num_gpus, lasts=detached
@@ -298,7 +298,7 @@ class ActorClass(CalledWithOptions):
             "writable": options.writable,
             "learns": options.learns,
         }
-        self._runtime, self._group = runtime, runtime.captured_group
+        self._runtime, self._group = runtime, runtime.job.captured_group
         return runtime
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -400,11 +400,11 @@ class ActorMethod(CalledWithOptions):
         # The actor's ref, not its handle: a handle keeps its methods, and a cycle would keep
         # the actor alive until the collector runs.
         self._runtime = runtime
-        self._call: Callable[..., int] = runtime.call_actor
+        self._call: Callable[..., int] = runtime.actors.call
         if route.data_only:
-            self._call = runtime.call_with_data
-        elif route.is_journaled and runtime.call_repeatable is not None:
-            self._call = runtime.call_repeatable
+            self._call = runtime.actors.call_with_data
+        elif route.is_journaled and runtime.hooks.call_idempotent is not None:
+            self._call = runtime.hooks.call_idempotent
         self._ref = ref
         self._route = route
         self._name = name
@@ -428,24 +428,27 @@ class ActorMethod(CalledWithOptions):
             check_arguments(self._name, self._parameters, len(args), *kwargs)
         runtime, route, returns = self._runtime, self._route, self._returns
         try:
-            if not ((runtime.lock._is_owned() or runtime.deferred.calls) and runtime.must_defer()):
+            if not (
+                (runtime.lock._is_owned() or runtime.deferred.calls)
+                and runtime.deferred.must_defer()
+            ):
                 name = self._call_name
                 number = self._call(route, name, returns, args, kwargs, self._retries, self._ref)
-                if runtime.child_made is not None:
-                    runtime.child_made(number)
+                if runtime.hooks.on_submitted is not None:
+                    runtime.hooks.on_submitted(number)
                 if returns == 1:
                     return ObjectRef(runtime, number)
                 return refs_of(runtime, number, returns)
         except errors.ReentrantWaitError:
             pass  # As in zray.put().
-        encoded = runtime.snapshot(args, kwargs, route, self._call_name)
+        encoded = runtime.actors.snapshot(route, self._call_name, args, kwargs)
         return runtime.deferred.add(partial(self._submit_deferred, encoded), returns)
 
     def _submit_deferred(self, encoded: object) -> Any:
         call: Any = (self._route, self._call_name, self._returns, (encoded,), {})
         number = self._call(*call, self._retries, self._ref)
-        if self._runtime.child_made is not None:
-            self._runtime.child_made(number)
+        if self._runtime.hooks.on_submitted is not None:
+            self._runtime.hooks.on_submitted(number)
         return refs_of(self._runtime, number, self._returns)
 
     def options(self, **options: Any) -> ActorMethod:
@@ -624,7 +627,7 @@ def restore_handle(
 ) -> ActorHandle:
     """Make the handle of an actor. Pickles of the last release name this function."""
     runtime = _global_state.runtime()
-    route = runtime.watch_actor(actor, pending_calls_max)
+    route = runtime.actors.watch(actor, pending_calls_max)
     # A handle of itself, which an actor has, does not say so.
     route.data_only = route.data_only or data_only
     route.is_journaled = route.is_journaled or is_journaled
@@ -670,9 +673,9 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
     runtime = _global_state.runtime()
     given = [name, namespace]
     check_size("an actor's name and namespace", given, OPTION_BYTES_MAX, instead="shorten them")
-    where = runtime.namespace if namespace is None else namespace
-    with runtime.held_answer() as answer:
-        found = runtime.request(messages.NAMED_ACTOR, name, where, answer)
+    where = runtime.job.namespace if namespace is None else namespace
+    with runtime.actors.held_answer() as answer:
+        found = runtime.rpc.request(messages.NAMED_ACTOR, name, where, answer)
         if found is None:
             return None
         actor, details = found

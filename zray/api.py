@@ -14,6 +14,7 @@ from zray import errors
 from zray._global_state import init, is_initialized, runtime, runtime_if_ready, shutdown
 from zray.options.timeout import seconds
 from zray.protocol import messages
+from zray.protocol.outcome import ELSEWHERE
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
 from zray.serialization.blob import Snapshot
 
@@ -42,9 +43,9 @@ def get(refs: Any, *, timeout: float | None = None, writable: bool = False) -> A
     if timeout is not None:
         timeout = seconds(timeout)
     if type(refs) is ObjectRef:
-        return refs.client.get_one(refs, timeout, writable=writable)
+        return refs.client.getter.get_one(refs, timeout, writable=writable)
     if isinstance(refs, RefSequence):
-        return refs.client.get_map(refs.batches, timeout, writable=writable)
+        return refs.client.getter.get_map(refs.batches, timeout, writable=writable)
     if isinstance(refs, (list, tuple)):
         if not refs:
             return []
@@ -52,7 +53,7 @@ def get(refs: Any, *, timeout: float | None = None, writable: bool = False) -> A
         for ref in refs:
             if type(ref) is not ObjectRef or ref.client is not client:
                 _refuse_member(ref, "get")
-        return refs[0].client.get_many(refs, timeout, writable=writable)
+        return refs[0].client.getter.get_many(refs, timeout, writable=writable)
     if isinstance(refs, ObjectRefGenerator):
         return refs  # As in Ray: each of its items is a ref.
     message = f"zray.get() takes an ObjectRef or a list of them, not {refs!r}"
@@ -67,9 +68,9 @@ def _check_bool(name: str, value: Any) -> None:
 def _refuse_member(ref: Any, function: str) -> None:
     """Raise for what is no usable ref: of another type, or of a session that has ended."""
     if isinstance(ref, ObjectRefGenerator) and function == "wait":
-        ref._client.check_usable()
+        ref._client.connection.check_usable()
     elif isinstance(ref, ObjectRef):
-        ref.client.check_usable()
+        ref.client.connection.check_usable()
     else:
         message = f"zray.{function}() takes ObjectRefs, and the list holds {ref!r}"
         raise errors.OptionTypeError(message, option="refs")
@@ -81,7 +82,7 @@ def put(value: Any) -> Any:
     if isinstance(value, ObjectRef):
         raise TypeError("zray.put() of an ObjectRef would be a ref to a ref: pass the ref itself")
     try:
-        if not (current.lock._is_owned() and current.is_interrupted()):
+        if not (current.lock._is_owned() and current.connection.is_reentered()):
             return current.objects.put(value, partial(ObjectRef, current))
     except errors.ReentrantWaitError:
         pass  # A handler needs store memory, and has interrupted a request of its own thread.
@@ -122,8 +123,8 @@ def wait(
         return [], []
     current = runtime_if_ready()
     is_short = len(given) <= _FEW and fetch_local
-    if is_short and current is not None and current.node_died is None:
-        found = current.split_ready(given, num_returns)
+    if is_short and current is not None and current.connection.node_died is None:
+        found = _split_ready(current, given, num_returns)
         if found is not None:
             return found
     from zray.client.wait import split  # A program that never blocks in wait() skips this import.
@@ -150,6 +151,32 @@ def check_refs(refs: list[Any], function: str) -> tuple[list[Any], list[Any]]:
             _refuse_member(ref, function)
     keys = [ref.key if type(ref) is ObjectRef else ref for ref in refs]
     return keys, [ref for ref in refs if type(ref) is not ObjectRef]
+
+
+def _split_ready(
+    client: Runtime, refs: list[Any], num_returns: int
+) -> tuple[list[Any], list[Any]] | None:
+    """Return what zray.wait() does of a few refs where enough are ready; None: they are not.
+
+    Who keeps some tasks under way waits for each of them, and finds every other one here. A
+    look at what else may be given takes four times as long. The list is used up.
+    """
+    try:
+        keys = [ref.key for ref in refs if ref.client is client]
+    except AttributeError:
+        return None  # There is a generator, or what is no ref.
+    results, positions = client.results, list[int]()
+    for position, key in enumerate(keys):
+        if key in results and results[key][0] != ELSEWHERE:
+            positions.append(position)
+            if len(positions) == num_returns:
+                break
+    if len(positions) < num_returns or len(set(keys)) < len(refs):
+        return None
+    ready = [refs[position] for position in positions]
+    for position in reversed(positions):
+        del refs[position]
+    return ready, refs
 
 
 def cancel(
@@ -184,9 +211,9 @@ def cancel(
             f"zray.cancel() takes an ObjectRef, not {ref!r}: use zray.kill() for actors"
         )
     client = cast("Runtime", single.client)  # A ref knows less of it.
-    client.check_usable()
-    stop = partial(client.cancel, single, force=force, recursive=recursive)
-    if client.lock._is_owned() and client.is_interrupted():
+    client.connection.check_usable()
+    stop = partial(client.tasks.cancel, single, force=force, recursive=recursive)
+    if client.lock._is_owned() and client.connection.is_reentered():
         client.deferred.add(stop, returns=0)
     else:
         stop()
@@ -206,13 +233,13 @@ def kill(actor: ActorHandle, *, no_restart: bool = True) -> None:
             option="actor",
         )
     _check_bool("no_restart", no_restart)
-    actor._runtime.check_usable()
+    actor._runtime.connection.check_usable()
     current = actor._runtime
 
     def end() -> None:
-        current.kill_actor(actor._actor_id, actor._class_name, no_restart=no_restart)
+        current.actors.kill(actor._actor_id, actor._class_name, no_restart=no_restart)
 
-    if current.must_defer():
+    if current.deferred.must_defer():
         current.deferred.add(end, returns=0)
     else:
         end()
@@ -240,9 +267,9 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
         raise TypeError(f"namespace={namespace!r}: get_actor() takes a string")
     found = named_handle(name, namespace)
     if found is None:
-        where = runtime().namespace if namespace is None else namespace
+        where = runtime().job.namespace if namespace is None else namespace
         question = {"name": name, "namespace": where}
-        why = runtime().request(messages.INSPECT, "missing_actor", question)
+        why = runtime().rpc.request(messages.INSPECT, "missing_actor", question)
         raise errors.ActorNotFoundError(
             f"Failed to look up actor with name {name!r} in namespace {where!r}: {why}",
             name=name,

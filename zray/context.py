@@ -35,7 +35,7 @@ def _runtime() -> Runtime:
 def _runtime_of_life() -> Runtime:
     """Return the runtime to who asks what is so in this life of an actor only."""
     found = _runtime()
-    found.on_life_told()
+    found.hooks.on_unreplayable()
     return found
 
 
@@ -50,19 +50,19 @@ class RuntimeContext:
 
     def get_job_id(self) -> str:
         """Return the id of the job: that of its driver."""
-        return _runtime().job.hex()
+        return _runtime().connection.job.hex()
 
     def get_node_id(self) -> str:
         """Return the id of this process's node."""
-        return _runtime_of_life().node.hex()
+        return _runtime_of_life().connection.node.hex()
 
     def get_temp_dir(self) -> str:
         """Return the folder that has the directory of this process's node."""
-        return os.path.dirname(_runtime_of_life().directory)
+        return os.path.dirname(_runtime_of_life().connection.directory)
 
     def get_worker_id(self) -> str:
         """Return the id of this process."""
-        return _runtime_of_life().process.hex()
+        return _runtime_of_life().connection.process.hex()
 
     def get_task_id(self) -> str | None:
         """Return the id of the running task or actor call; None in a driver."""
@@ -80,8 +80,8 @@ class RuntimeContext:
         """Return a name of the cluster, the same for all who use it."""
         table, key = "zray", b"session_name"
         mine = f"session_{self.get_node_id()}".encode()
-        _runtime().request(messages.KV, "put", [table, key, mine, False])
-        found: bytes = _runtime().request(messages.KV, "get", [table, key])
+        _runtime().rpc.request(messages.KV, "put", [table, key, mine, False])
+        found: bytes = _runtime().rpc.request(messages.KV, "get", [table, key])
         return found.decode()
 
     @property
@@ -119,13 +119,13 @@ class RuntimeContext:
     def get_node_labels(self) -> dict[str, str]:
         """Return what this process's node is called by."""
         own = self.get_node_id()
-        rows: list[dict[str, Any]] = _runtime().request(messages.INSPECT, "nodes", {})
+        rows: list[dict[str, Any]] = _runtime().rpc.request(messages.INSPECT, "nodes", {})
         return next((dict(row["Labels"]) for row in rows if row["NodeID"] == own), {})
 
     @property
     def gcs_address(self) -> str:
         """Where this process's node is: zray.init(address=...) takes it."""
-        return _runtime().directory
+        return _runtime().connection.directory
 
     # -- names -----------------------------------------------------------------------------------
 
@@ -148,7 +148,7 @@ class RuntimeContext:
     @property
     def namespace(self) -> str:
         """The namespace in which names are looked up here."""
-        return _runtime().namespace
+        return _runtime().job.namespace
 
     # -- what it was given -----------------------------------------------------------------------
 
@@ -206,7 +206,7 @@ class RuntimeContext:
     @property
     def runtime_env(self) -> dict[str, Any]:
         """What runs here has around it; in a driver, what zray.init(runtime_env=...) has set."""
-        env_vars = dict(_runtime().env_vars)
+        env_vars = dict(_runtime().job.env_vars)
         parts = parts_of(env_vars)
         env_vars.pop(ENVIRONMENT_VARIABLE, None)
         env_vars.pop(GPU_VARIABLE, None)

@@ -43,7 +43,7 @@ def free(object_refs: ObjectRef[Any] | Sequence[ObjectRef[Any]], local_only: boo
             freed, ref.key = ref.key, number
             client.garbage.append(freed)
             client.session.references.collect()
-        client.flush()
+        client.sender.flush()
 
 
 __all__ = ["free"]

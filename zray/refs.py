@@ -27,17 +27,18 @@ from zray.serialization import contained_refs
 from zray.serialization.reducers import reducers_of_refs
 
 if TYPE_CHECKING:
-    from zray.client.get import CallsBack, DrivingLoop, Gets
+    from zray.client.hooks import CallbackLoop, EmbeddingLoop
+    from zray.client.parts import Client
     from zray.session.batches import TaskBatch
     from zray.session.generators import Stream
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-_current: Callable[[], Gets] | None = None
+_current: Callable[[], Client] | None = None
 
 
-def set_current(current: Callable[[], Gets]) -> None:
+def set_current(current: Callable[[], Client]) -> None:
     """Tell refs that arrive pickled how to find this process's client (zray/_global_state.py
     does)."""
     global _current
@@ -52,7 +53,7 @@ class ObjectRef(Generic[T_co]):
 
     __slots__ = ("__weakref__", "client", "key")
 
-    def __init__(self, client: Gets, key: int | bytes) -> None:
+    def __init__(self, client: Client, key: int | bytes) -> None:
         self.client = client
         self.key = key
 
@@ -83,7 +84,7 @@ class ObjectRef(Generic[T_co]):
     def job_id(self) -> bytes:
         """Return the id of the job that the ref belongs to: that of its driver."""
         owner = owner_of(self.id)
-        return owner if is_guest(owner) else self.client.job
+        return owner if is_guest(owner) else self.client.connection.job
 
     def is_nil(self) -> bool:
         """Return False: each ref is one of something."""
@@ -115,21 +116,21 @@ class ObjectRef(Generic[T_co]):
         self.escape()
         return restore, (self.id,)
 
-    def check_session(self, client: Gets) -> None:
+    def check_session(self, client: Client) -> None:
         """Raise where the ref is of another session than ``client``'s, which has ended."""
         if self.client is not client:
-            self.client.check_usable()
+            self.client.connection.check_usable()
 
     def travel_in(self, refs: list[Any]) -> None:
         """Record the same with whoever pickles the value that the ref is in."""
-        if self.client.closed:
-            self.client.check_usable()
+        if self.client.connection.closed:
+            self.client.connection.check_usable()
         refs.append(self)
 
     def escape(self) -> None:
         """Record that the ref is being pickled, so that its object outlives the journey."""
-        if self.client.closed:
-            self.client.check_usable()
+        if self.client.connection.closed:
+            self.client.connection.check_usable()
         contained_refs.note(self)
 
     def __copy__(self) -> ObjectRef[T_co]:
@@ -151,7 +152,7 @@ class ObjectRef(Generic[T_co]):
     # is awaitable.
     def done(self) -> bool:
         """Return whether the outcome is here."""
-        return self.client.is_ready(self.key)
+        return self.client.waiter.is_ready(self.key)
 
     def cancelled(self) -> bool:
         """Return whether the task was cancelled."""
@@ -159,16 +160,16 @@ class ObjectRef(Generic[T_co]):
 
     def result(self) -> T_co:
         """Return the value as get() does, or raise its error."""
-        value: T_co = self.client.get_one(self, None)
+        value: T_co = self.client.getter.get_one(self, None)
         return value
 
     def exception(self) -> BaseException | None:
         """Return the error the task ended with, None where it has a value."""
         client = self.client
-        if client.inbox_loop is not None and self.key not in client.results:
-            client.inbox_loop.before_endless()  # What that raises is no outcome of the task.
+        if client.hooks.reader_loop is not None and self.key not in client.results:
+            client.hooks.reader_loop.before_endless()  # What that raises is no outcome of the task.
         try:
-            client.get_one(self, None)
+            client.getter.get_one(self, None)
         except errors.GetTimeoutError:
             raise
         except BaseException as error:
@@ -181,9 +182,9 @@ class ObjectRef(Generic[T_co]):
         It is called in the running asyncio loop; where zray.embed() has made this session, in
         process(), which that loop or another one calls.
         """
-        driving = self.client.loop
+        driving = self.client.hooks.embedding_loop
         if driving is not None and driving.is_for(asyncio._get_running_loop()):
-            loop: CallsBack = driving
+            loop: CallbackLoop = driving
         elif (running := asyncio._get_running_loop()) is not None:
             loop = running
         else:
@@ -191,7 +192,7 @@ class ObjectRef(Generic[T_co]):
                 "ref.add_done_callback() needs a running asyncio loop or zray.embed(). In a plain"
                 " script, use ref.future().add_done_callback(callback)"
             )
-        if self.client.when_ready(self.key, _DoneCallback(self, callback, loop, context)):
+        if self.client.waiter.when_ready(self.key, _DoneCallback(self, callback, loop, context)):
             loop.call_soon(callback, self, context=context)
 
     def remove_done_callback(self, callback: Callable[[Any], object]) -> int:
@@ -239,7 +240,7 @@ class _DoneCallback:
         self,
         ref: ObjectRef[Any],
         callback: Callable[[Any], object],
-        loop: CallsBack,
+        loop: CallbackLoop,
         context: Any,
     ) -> None:
         self.ref = ref
@@ -252,6 +253,12 @@ class _DoneCallback:
             self.loop.call_soon_threadsafe(self.callback, self.ref, context=self.context)
         except RuntimeError:
             return  # The loop is closed: nobody waits any more.
+
+
+def drop_returns(client: Client, number: int, returns: int) -> None:
+    """Release the returns of a submitted task whose references an interrupt has prevented."""
+    if number:
+        client.garbage.extend(index << 40 | number for index in range(max(returns, 1)))
 
 
 def restore(identity: bytes, found: bytes | None = None) -> ObjectRef[Any]:
@@ -287,7 +294,7 @@ class ObjectRefGenerator(Generic[T]):
     worker has died, that is the value of one more ref, the last one.
     """
 
-    def __init__(self, client: Gets, number: int, stream: Stream) -> None:
+    def __init__(self, client: Client, number: int, stream: Stream) -> None:
         self._client = client
         self._stream = stream
         self._completion: ObjectRef[Any] = ObjectRef(client, number)
@@ -306,16 +313,18 @@ class ObjectRefGenerator(Generic[T]):
     def next_ready(self) -> bool:
         """Return whether next() would return or end without waiting."""
         stream = self._stream
-        return stream.arrived > stream.consumed or self._client.is_ready(self._completion.key)
+        return stream.arrived > stream.consumed or self._client.waiter.is_ready(
+            self._completion.key
+        )
 
     def is_finished(self) -> bool:
         """Return whether all has been taken, an error too: next() would end."""
         client, stream = self._client, self._stream
-        if stream.arrived > stream.consumed or not client.is_ready(self._completion.key):
+        if stream.arrived > stream.consumed or not client.waiter.is_ready(self._completion.key):
             return False
-        if client.has_error(self._completion.key):
+        if client.waiter.has_error(self._completion.key):
             return self._has_failed
-        count: int = client.get_one(self._completion, None)
+        count: int = client.getter.get_one(self._completion, None)
         return stream.consumed >= count
 
     def next_keys(self) -> tuple[int | bytes, int | bytes]:
@@ -324,7 +333,7 @@ class ObjectRefGenerator(Generic[T]):
         return return_number(stream.number, stream.consumed + 1), self._completion.key
 
     def _next(self, timeout_s: float | None) -> ObjectRef[T]:
-        if not self._client.wait_until(self.next_ready, timeout_s):
+        if not self._client.receiver.wait_until(self.next_ready, timeout_s):
             raise errors.GetTimeoutError(f"no item within {timeout_s} s")
         return self._take()
 
@@ -332,7 +341,7 @@ class ObjectRefGenerator(Generic[T]):
         try:
             return self._take_next()
         except BaseException:
-            self._client.put_right()
+            self._client.connection.after_interrupt()
             raise
 
     def _take_next(self) -> ObjectRef[T]:
@@ -341,16 +350,16 @@ class ObjectRefGenerator(Generic[T]):
             with client.lock:
                 number = client.session.streams.consume(stream)
             if client.session.outbox.messages:
-                client.flush()
+                client.sender.flush()
             return ObjectRef(client, number)
         if self._has_failed:
             raise StopIteration
-        if client.has_error(self._completion.key):
+        if client.waiter.has_error(self._completion.key):
             self._has_failed = True
             return self._completion
-        count = client.get_one(self._completion, None)
+        count = client.getter.get_one(self._completion, None)
         if stream.consumed < count:
-            client.wait_until(lambda: stream.arrived > stream.consumed)
+            client.receiver.wait_until(lambda: stream.arrived > stream.consumed)
             return self._take()
         raise StopIteration
 
@@ -367,9 +376,9 @@ class ObjectRefGenerator(Generic[T]):
                 with contextlib.suppress(RuntimeError):
                     loop.call_soon_threadsafe(woken.set)
 
-            self._client.when_item(self._stream, self._completion.key, wake)
+            self._client.waiter.when_item(self._stream, self._completion.key, wake)
             await woken.wait()
-            self._client.goes_on()
+            self._client.waiter.goes_on()
         try:
             return self._take()
         except StopIteration:
@@ -379,12 +388,12 @@ class ObjectRefGenerator(Generic[T]):
         """Stop the generator; items not taken are dropped."""
         with self._client.lock:
             self._client.session.streams.close(self._stream)
-        if not self._client.closed:
-            self._client.flush()
+        if not self._client.connection.closed:
+            self._client.sender.flush()
 
     def __del__(self) -> None:
         try:
-            self._client.abandoned_streams.append(self._stream)
+            self._client.sender.dropped_generators.append(self._stream)
         except AttributeError:
             return  # Whoever made it was cut off.
 
@@ -404,7 +413,7 @@ class RefSequence(Sequence[ObjectRef[T]]):
     zray.get(sequence) takes the values in bulk; sequence[i] is an ordinary ObjectRef.
     """
 
-    def __init__(self, client: Gets, batches: list[TaskBatch]) -> None:
+    def __init__(self, client: Client, batches: list[TaskBatch]) -> None:
         self.client = client
         self.batches = batches
         *self._starts, self._count = accumulate((batch.count for batch in batches), initial=0)
@@ -427,7 +436,7 @@ class RefSequence(Sequence[ObjectRef[T]]):
         made = self._made.get(index)
         if made is None:
             at = bisect_right(self._starts, index) - 1
-            number = self.client.watch_item(self.batches[at], index - self._starts[at])
+            number = self.client.getter.watch_item(self.batches[at], index - self._starts[at])
             made = self._made[index] = ObjectRef(self.client, number)
         return made
 
@@ -436,8 +445,8 @@ class RefSequence(Sequence[ObjectRef[T]]):
         return self._all().__await__()
 
     async def _all(self) -> list[T]:
-        if self.client.loop is not None:
-            return await self._all_in_turns(self.client.loop)
+        if self.client.hooks.embedding_loop is not None:
+            return await self._all_in_turns(self.client.hooks.embedding_loop)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[list[T]] = loop.create_future()
 
@@ -448,7 +457,7 @@ class RefSequence(Sequence[ObjectRef[T]]):
         def wait() -> None:
             found: tuple[list[T] | None, BaseException | None]
             try:
-                found = self.client.get_map(self.batches, None), None
+                found = self.client.getter.get_map(self.batches, None), None
             except BaseException as error:
                 found = None, error
             # The loop may be closed: nobody waits any more.
@@ -460,7 +469,7 @@ class RefSequence(Sequence[ObjectRef[T]]):
         threading.Thread(target=run, args=(wait,), name="zray-map", daemon=True).start()
         return await future
 
-    async def _all_in_turns(self, driving: DrivingLoop) -> list[T]:
+    async def _all_in_turns(self, driving: EmbeddingLoop) -> list[T]:
         """Do so without a thread, where the program's loop drives the session."""
         client, loop = self.client, asyncio.get_running_loop()
         over: asyncio.Future[None] = loop.create_future()
@@ -473,14 +482,14 @@ class RefSequence(Sequence[ObjectRef[T]]):
             with contextlib.suppress(RuntimeError):  # The loop is closed: nobody waits any more.
                 loop.call_soon_threadsafe(settle)
 
-        with client.map_watched(self.batches) as is_over:
+        with client.getter.map_watched(self.batches) as is_over:
             driving.call_when(lambda: over.done() or is_over(), tell)
             await over
-        return client.get_map(self.batches, 0.0)
+        return client.getter.get_map(self.batches, 0.0)
 
     def __del__(self) -> None:
         try:
-            self.client.abandoned_batches.append((self.batches, frozenset(self._made)))
+            self.client.sender.dropped_maps.append((self.batches, frozenset(self._made)))
         except AttributeError:
             return  # Whoever made it was cut off.
 

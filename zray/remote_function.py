@@ -20,7 +20,9 @@ import msgpack
 
 from zray import _global_state, errors
 from zray._method_signature import fitting
-from zray.client.core_worker import STREAMING, Runtime
+from zray.client.actor_client import STREAMING
+from zray.client.arguments import encode_arguments
+from zray.client.core_worker import Runtime
 from zray.client.placement_groups import check_request, where_of
 from zray.client.runtime_env import for_everywhere, variables_of
 from zray.options.table import TaskOptions
@@ -111,7 +113,7 @@ def refs_of(runtime: Runtime, number: int, returns: int) -> Any:
     if returns == 1:
         return ObjectRef(runtime, number)
     if returns == STREAMING:
-        return runtime.stream(number)
+        return runtime.tasks.stream(number)
     if returns == 0:
         ObjectRef(runtime, number)  # Made and dropped: its outcome is let go when it arrives.
         return None
@@ -147,9 +149,9 @@ class _Code:
 
 def _sent(runtime: Runtime, function: Callable[..., Any], *, alone: bool) -> _Sent:
     """Have the code of a function sent, unless that of one made by the same line was."""
-    found = None if alone else runtime.families.find(function)
+    found = None if alone else runtime.functions.families.find(function)
     if found is None:
-        return _Sent(runtime, *runtime.export(function), {}, [])
+        return _Sent(runtime, *runtime.functions.export(function), {}, [])
     family, values = found
     if family.sent is None:
         family.sent = _sent(runtime, family.function, alone=True)
@@ -290,39 +292,41 @@ class RemoteFunction(CalledWithOptions):
         runtime, returns = _global_state.runtime_if_ready(), self._returns
         try:
             if runtime is not None and runtime.lock._is_owned():
-                runtime.refuse_reentry()
+                runtime.connection.refuse_reentry()
             if (
                 runtime is None
                 or runtime is not self._runtime
-                or runtime.captured_group is not self._group
+                or runtime.job.captured_group is not self._group
             ):
                 runtime = self._prepare()
             assert self._task is not None
             task_class, values, _family = self._task
             call_args = values + args if values else args
             streaming = returns == STREAMING
-            number = runtime.submit(task_class, call_args, kwargs, streaming=streaming, name=name)
+            number = runtime.tasks.submit(
+                task_class, call_args, kwargs, streaming=streaming, name=name
+            )
         except errors.ReentrantWaitError:  # A handler has interrupted zray in this thread.
             runtime = _global_state.runtime()
-            encoded = runtime.snapshot(args, kwargs)
+            encoded = encode_arguments(runtime, args, kwargs).snapshot()
             return runtime.deferred.add(partial(self._submit_deferred, encoded, name), returns)
-        if runtime.child_made is not None:
-            runtime.child_made(number)
+        if runtime.hooks.on_submitted is not None:
+            runtime.hooks.on_submitted(number)
         if returns == 1:
             return ObjectRef(runtime, number)
         return refs_of(runtime, number, returns)
 
     def _submit_deferred(self, encoded: Arguments, name: str) -> Any:
         runtime, task_class = self._without_values()
-        number = runtime.submit(task_class, (encoded,), {}, name=name)
-        if runtime.child_made is not None:
-            runtime.child_made(number)
+        number = runtime.tasks.submit(task_class, (encoded,), {}, name=name)
+        if runtime.hooks.on_submitted is not None:
+            runtime.hooks.on_submitted(number)
         return refs_of(runtime, number, self._returns)
 
     def _without_values(self) -> tuple[Runtime, TaskClass]:
         """Return a task class that takes the caller's arguments and no closure values."""
         runtime = _global_state.runtime()
-        if runtime is not self._runtime or runtime.captured_group is not self._group:
+        if runtime is not self._runtime or runtime.job.captured_group is not self._group:
             self._prepare()
         assert self._task is not None
         task_class, values, family = self._task
@@ -349,7 +353,7 @@ class RemoteFunction(CalledWithOptions):
         if not others:
             runtime, task_class = self._without_values()
             self._check_map(1)
-            return runtime.submit_map(task_class, items)
+            return runtime.tasks.submit_map(task_class, items)
         self._check_map(1 + len(others))
         if self._spread is None:
             self._spread = RemoteFunction(_spreading(self._function), self._options)
@@ -357,7 +361,7 @@ class RemoteFunction(CalledWithOptions):
         if all(type(each) in (list, tuple, range, repeat) for each in (items, *others)):
             calls = list(calls)  # No user code can change one item while the next is read.
         runtime, task_class = self._spread._without_values()
-        return runtime.submit_map(task_class, calls, spread=True)
+        return runtime.tasks.submit_map(task_class, calls, spread=True)
 
     def _check_map(self, given: int) -> None:
         """Refuse a map() that gives each task so many arguments, where that can't be."""
@@ -381,8 +385,8 @@ class RemoteFunction(CalledWithOptions):
                 function = with_one_value(function)
             alone = self._has_one_ref or self._returns == STREAMING
             code = self._code.sent = _sent(runtime, function, alone=alone)
-        group = runtime.captured_group
-        asked = options, self._name, self._returns, group, runtime.env_vars
+        group = runtime.job.captured_group
+        asked = options, self._name, self._returns, group, runtime.job.env_vars
         latest = tuple(code.latest)  # At once: another thread may write it.
         # The files that a runtime_env names are looked at each time.
         if latest and all(map(is_, latest, asked)) and not options.runtime_env:

@@ -25,7 +25,7 @@ def ask(what: str, *, address: str | None = None, **arguments: Any) -> Any:
         arguments: what the question takes, such as limit=1000 for objects.
     """
     if address is None:
-        return _global_state.runtime().request(messages.INSPECT, what, arguments)
+        return _global_state.runtime().rpc.request(messages.INSPECT, what, arguments)
     with Observer(address) as observer:
         return observer.ask(what, **arguments)
 
@@ -41,7 +41,7 @@ def nodes() -> list[dict[str, Any]]:
 
 def get_node_ip_address() -> str:
     """Return the address at which other nodes reach this one; of a node that is alone 127.0.0.1."""
-    own = _global_state.runtime().node.hex()
+    own = _global_state.runtime().connection.node.hex()
     found: list[str] = [row["NodeManagerAddress"] for row in nodes() if row["NodeID"] == own]
     return found[0] if found and found[0] else "127.0.0.1"
 

@@ -273,7 +273,7 @@ class Cluster:
         """Disconnect this process where it is connected here, and end all nodes. Safe to repeat."""
         if (
             _global_state.is_initialized()
-            and _global_state.runtime().directory in self._directories()
+            and _global_state.runtime().connection.directory in self._directories()
         ):
             _global_state.shutdown()
         leaving, self._nodes = self._nodes, []

@@ -75,7 +75,7 @@ class AbsentArguments:
     def _absent(self, call: ActorCall) -> list[Key]:
         runtime = self._runtime
         # What is "stored" lies on the node of its caller.
-        is_foreign = call.client[:NODE_PREFIX_BYTES] != runtime.node[:NODE_PREFIX_BYTES]
+        is_foreign = call.client[:NODE_PREFIX_BYTES] != runtime.connection.node[:NODE_PREFIX_BYTES]
         return [
             runtime.session.references.key_of(identity)
             for identity, found in stored_inputs(call.arguments).items()
@@ -89,7 +89,7 @@ class AbsentArguments:
                 runtime.session.references.restore(key)
         line.held, line.missing = keys, set(keys)
         for key in keys:
-            if runtime.when_ready(key, partial(self._came, actor, line, key)):
+            if runtime.waiter.when_ready(key, partial(self._came, actor, line, key)):
                 line.missing.discard(key)
         if not line.missing:
             self.ready.append(actor)

@@ -20,7 +20,8 @@ from typing import Any
 
 from zray import errors
 from zray.actor import ActorExit, ActorHandle
-from zray.client.core_worker import STREAMING, Runtime
+from zray.client.actor_client import STREAMING
+from zray.client.core_worker import Runtime
 from zray.client.debug_state import install
 from zray.client.task_context import Execution
 from zray.protocol import messages, outcome
@@ -67,16 +68,16 @@ class Service(Workplace):
         """One of each actor here: it lives on when nobody else has any."""
         self._data_only: set[bytes] = set()
         self._raised: BaseException | None = None
-        runtime.worker_message = self._on_message
-        runtime.before_flush = self.outbound.gather
-        runtime.unsent += (self.outbound.unsent,)
-        runtime.on_due = self._send_events
-        runtime.before_kill = self._on_kill
-        runtime.execution = self._execution
-        runtime.child_made = lambda number: current_task.note_child(runtime, number)
-        runtime.lifeline_rules[messages.END_ACTOR] = self._on_end_actor
-        runtime.lifeline_rules[messages.INTERRUPT] = self._on_interrupt
-        runtime.lifeline_rules[messages.EVENTS_WANTED] = self._send_events
+        runtime.hooks.on_work = self._on_message
+        runtime.hooks.before_flush = self.outbound.gather
+        runtime.sender.unsent += (self.outbound.unsent,)
+        runtime.hooks.send_reports = self._send_events
+        runtime.hooks.before_kill = self._on_kill
+        runtime.hooks.execution = self._execution
+        runtime.hooks.on_submitted = lambda number: current_task.note_child(runtime, number)
+        runtime.connection.control_handlers[messages.END_ACTOR] = self._on_end_actor
+        runtime.connection.control_handlers[messages.INTERRUPT] = self._on_interrupt
+        runtime.connection.control_handlers[messages.EVENTS_WANTED] = self._send_events
         install(runtime, Running(self, self.actors).details)
 
     def run_async_on(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -114,7 +115,11 @@ class Service(Workplace):
             until: in the time of time.monotonic(). What has begun then is ended.
         """
         self.main_thread = threading.get_ident()  # That of the last turn may have ended.
-        items, kept, stretch = self.queue.items, self.runtime.inbox.kept, self.events.stretch
+        items, kept, stretch = (
+            self.queue.items,
+            self.runtime.connection.transport.kept,
+            self.events.stretch,
+        )
         if self._events and next(self._events[0], _OVER) is _OVER:
             self._events.popleft()
         while self._absent.ready and time.monotonic() < until:
@@ -151,7 +156,7 @@ class Service(Workplace):
                 self._data_only.add(item.actor)
             actors.start(item)
             self.withdraw(item.class_id)
-            self.runtime.flush()  # The call behind it may take a minute.
+            self.runtime.sender.flush()  # The call behind it may take a minute.
         elif type(item) is ActorEnd:
             actors.end(item)
 
@@ -165,8 +170,8 @@ class Service(Workplace):
     def _raise(self) -> None:
         error, self._raised = self._raised, None
         assert error is not None
-        self.runtime.flush()
-        self.runtime.wake.set()  # If the program goes on, so do we.
+        self.runtime.sender.flush()
+        self.runtime.connection.wakeup.set()  # If the program goes on, so do we.
         raise error
 
     # -- what arrives ----------------------------------------------------------------------------
@@ -207,23 +212,23 @@ class Service(Workplace):
         end = ActorEnd(actor, incarnation, killed=bool(killed))
         if end.killed:
             self._end_killed(end)  # Now, not behind the calls that it is to prevent.
-            self.runtime.call(messages.ACTOR_KILLED, end.actor, end.incarnation)
+            self.runtime.sender.notify(messages.ACTOR_KILLED, end.actor, end.incarnation)
         else:
-            self.runtime.read_pending()
+            self.runtime.receiver.read_pending()
             self.queue.items.append(end)
 
     def _on_kill(self, actor: bytes, cause: bytes) -> None:
         """This program kills an actor: one of its own ends here, or the node would wait for us."""
         if actor in self._handles:
             self._end_killed(ActorEnd(actor, _ONLY_LIFE, killed=True))
-            self.runtime.call(messages.ACTOR_EXIT, actor, cause)
+            self.runtime.sender.notify(messages.ACTOR_EXIT, actor, cause)
 
     def _end_killed(self, end: ActorEnd) -> None:
         self.actors.kill(end)
         self.paced.keep_those_of(self.actors.instances)
 
     def _on_interrupt(self, client: bytes, first: int, item: int, recursive: bool) -> None:
-        self.runtime.read_pending()
+        self.runtime.receiver.read_pending()
         running = self.paced.cancel(client, first + item)
         if running is None:
             self.actors.cancel(client, first + item, recursive)

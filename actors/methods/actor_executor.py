@@ -22,8 +22,9 @@ from typing import Any
 
 from zray import errors
 from zray.actor import ActorExit
-from zray.client.core_worker import STREAMING
+from zray.client.actor_client import STREAMING
 from zray.client.task_context import Execution
+from zray.interrupts.reentrancy import calls_user_code
 from zray.options.table import JOURNALED
 from zray.protocol import messages, outcome
 from zray.protocol.ids import number_of, owner_of
@@ -106,11 +107,11 @@ class ActorRunner:
         workplace = self.workplace
         owner, endpoint = start.owner
         if endpoint:
-            workplace.runtime.peers.connect(owner, endpoint)
+            workplace.runtime.connection.transport.connect(owner, endpoint)
         instance = Instance(start)
-        workplace.runtime.check_wait = self._refuse_self_wait
+        workplace.runtime.hooks.check_wait = self._refuse_self_wait
         self.holds_cpu = bool(start.details["resources"].get("CPU"))
-        workplace.runtime.captured_group = captured(instance.place.group)
+        workplace.runtime.job.captured_group = captured(instance.place.group)
         began = _now()
         if self.stretch is not None:
             self.stretch.close(began)  # Or it would last until this __init__ has ended.
@@ -174,7 +175,7 @@ class ActorRunner:
             return
         with workplace.runtime.lock:
             workplace.runtime.session.outbox.message(
-                workplace.runtime.node,
+                workplace.runtime.connection.node,
                 messages.ACTOR_STARTED,
                 [[start.actor, start.incarnation, instance.error]],
             )
@@ -251,6 +252,7 @@ class ActorRunner:
     def _give_value(self, instance: Instance, start: ActorStart) -> None:
         cls = self.workplace.load_code(start.class_id)
 
+        @calls_user_code
         def make() -> Any:
             load = self.workplace.values.load_arguments
             args, kwargs = load(start.arguments, instance.writable)
@@ -289,7 +291,10 @@ class ActorRunner:
             return encode_exception(error, where=instance.class_name, pid=os.getpid())
         name = f"{instance.class_name}.__init__"
         report = errors.TaskError.from_exception(
-            error, function_name=name, pid=os.getpid(), node_id=self.workplace.runtime.node.hex()
+            error,
+            function_name=name,
+            pid=os.getpid(),
+            node_id=self.workplace.runtime.connection.node.hex(),
         )
         reason = f"its {name} raised {report.summary}"
         text = f"{instance.described} is dead: {reason}\n\n{report.traceback_text}"
@@ -337,7 +342,7 @@ class ActorRunner:
         until = min(outbound.since + outbound.linger_s, stretch.began + LINGER_S)
         items, last, far = workplace.queue.items, instance.last, self._far.get(client)
         begun, place = self._notes.numbers, instance.places[client]
-        workplace.runtime.background.arm_late()  # The next one may take long.
+        workplace.runtime.timers.arm_late()  # The next one may take long.
         while items and _now() < until and not instance.ended and workplace.exiting is None:
             call = items[0]
             if (
@@ -400,7 +405,7 @@ class ActorRunner:
             instance.last[client] = number
         if self._far and client in self._far:
             self._far[client][number] = None
-        if not self.workplace.runtime.peers.knows(client):
+        if not self.workplace.runtime.connection.transport.knows(client):
             self._connect(client)
         if instance.error is not None:
             return False  # The node tells all who call it, when its name is free.
@@ -435,7 +440,9 @@ class ActorRunner:
     def _connect(self, client: bytes) -> None:
         """Open the way back to a caller: its mailbox lies beside ours."""
         runtime = self.workplace.runtime
-        runtime.peers.connect(client, f"ipc://{runtime.directory}/{client.hex()}")
+        runtime.connection.transport.connect(
+            client, f"ipc://{runtime.connection.directory}/{client.hex()}"
+        )
 
     def claim(self, call: ActorCall) -> Instance | None:
         """In a shared worker: take the actor for this call, or queue the call behind another.
@@ -527,7 +534,7 @@ class ActorRunner:
             self.calls.cancelled.popitem(last=False)
         if call is not None:
             self.calls.reply_cancelled(call)
-            workplace.runtime.flush()
+            workplace.runtime.sender.flush()
 
     def _cancel_running(self, client: bytes, number: int) -> Execution | None:
         for execution in [
@@ -599,7 +606,7 @@ class ActorRunner:
             if life not in self._killed:
                 return
             self._killed.discard(life)
-        self.workplace.runtime.call(messages.ACTOR_EXIT, life[0], b"")
+        self.workplace.runtime.sender.notify(messages.ACTOR_EXIT, life[0], b"")
 
     def _close_journal(self, instance: Instance) -> None:
         if self.floor is not None and instance.recovery is not None:
@@ -660,8 +667,8 @@ class ActorRunner:
         workplace = self.workplace
 
         def report() -> None:
-            workplace.runtime.flush()
-            workplace.runtime.call(messages.ACTOR_EXIT, instance.actor, cause)
+            workplace.runtime.sender.flush()
+            workplace.runtime.sender.notify(messages.ACTOR_EXIT, instance.actor, cause)
 
         if workplace.shared:
             with self._on_floor(instance):
@@ -680,6 +687,7 @@ class ActorRunner:
             for place in instance.places.values():
                 self._notes.close(place)
 
+    @calls_user_code
     def _shut_down(
         self, instance: Instance, then: Callable[[], None] | None = None
     ) -> EventLoop | None:
@@ -730,10 +738,11 @@ class ActorRunner:
         self.workplace.run_exit_functions()
         for instance in instances:
             if instance.ended:
-                self.workplace.runtime.call(
+                self.workplace.runtime.sender.notify(
                     messages.ACTOR_EXIT, instance.actor, self.lives.cause(instance.actor)
                 )
 
 
+@calls_user_code
 async def _await_hook(hook: Callable[[], Awaitable[object]]) -> None:
     await hook()

@@ -15,8 +15,9 @@ from collections.abc import Callable
 from typing import Any, NoReturn, Protocol
 
 from zray import errors
-from zray.client.core_worker import STREAMING
+from zray.client.actor_client import STREAMING
 from zray.client.task_context import Execution
+from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import outcome
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import return_number
@@ -93,6 +94,7 @@ class CallRunner:
         """Return a context manager: the calling thread runs this execution."""
         return _Entered(running, threading.get_ident() == self.workplace.main_thread)
 
+    @calls_user_code
     def execute(
         self,
         instance: Instance,
@@ -148,7 +150,7 @@ class CallRunner:
         """A call that was cancelled, or was to end its actor, has returned nevertheless."""
         if running.exits is not None:
             raise running.exits
-        self.workplace.runtime.on_life_told()  # It would have that value if it ran again.
+        self.workplace.runtime.hooks.on_unreplayable()  # It would have that value if it ran again.
         raise task_cancelled(f"call {label} was cancelled", running.client, running.number)
 
     def ran_badly(self, call: ActorCall, label: str, began: float, error: BaseException) -> None:
@@ -157,6 +159,7 @@ class CallRunner:
             failed = not isinstance(error, SystemExit)
             self.ran(CALL, label, call.client, call.number, began, _now(), failed=failed)
 
+    @calls_user_code
     def _retrying(
         self,
         running: Execution,

@@ -20,9 +20,10 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from zray.client.core_worker import STREAMING
-from zray.client.inbox_loop import InboxLoop
+from zray.client.actor_client import STREAMING
+from zray.client.hooks import ReaderLoop
 from zray.client.task_context import Execution
+from zray.interrupts.reentrancy import calls_user_code
 from zray.net.retry import start_thread
 from zray.protocol.outcome import BLOB, PICKLE
 
@@ -83,6 +84,7 @@ class EventLoop:
 
     # -- in the main thread ------------------------------------------------------------------------
 
+    @calls_user_code
     def serve(self, perform: Callable[[Any], None]) -> None:
         """Be the worker's main loop until the worker ends.
 
@@ -93,8 +95,8 @@ class EventLoop:
         self._perform = perform
         self.in_main_thread = True
         asyncio.set_event_loop(self.loop)
-        self.loop.add_reader(runtime.inbox.descriptor, self._pump)
-        runtime.inbox_loop = InboxLoop(self._is_mine, self.kick)
+        self.loop.add_reader(runtime.connection.transport.descriptor, self._pump)
+        runtime.hooks.reader_loop = ReaderLoop(self._is_mine, self.kick)
         self.kick()
         try:
             while self._workplace.exiting is None:
@@ -103,8 +105,8 @@ class EventLoop:
                 except (SystemExit, KeyboardInterrupt) as end:
                     self._ended_by(end)
         finally:
-            runtime.inbox_loop = None
-            self.loop.remove_reader(runtime.inbox.descriptor)
+            runtime.hooks.reader_loop = None
+            self.loop.remove_reader(runtime.connection.transport.descriptor)
             self._cancel_tasks()  # The loop stays open for an async __ray_shutdown__.
             self.in_main_thread = False
 
@@ -128,7 +130,7 @@ class EventLoop:
         """Read what has arrived, and begin it."""
         self._kicked = False
         workplace = self._workplace
-        if not workplace.runtime.read_pending(_READ_MAX):
+        if not workplace.runtime.receiver.read_pending(_READ_MAX):
             self.kick()
         items = workplace.queue.items
         while items and workplace.exiting is None and not workplace.is_full:
@@ -161,6 +163,7 @@ class EventLoop:
         self._thread = threading.Thread(target=self._run_thread, name="zray-loop", daemon=True)
         start_thread(self._thread)
 
+    @calls_user_code
     def _run_thread(self) -> None:
         asyncio.set_event_loop(self.loop)
         while not self.loop.is_closed():
@@ -185,6 +188,7 @@ class EventLoop:
         if self._thread not in (None, threading.current_thread()):
             self._thread.join(timeout_s)
 
+    @calls_user_code
     def run_inside(self, function: Callable[[], None]) -> None:
         """Run a function on the loop and wait for it; raises what it raises.
 
@@ -195,6 +199,7 @@ class EventLoop:
             return
         done: concurrent.futures.Future[None] = concurrent.futures.Future()
 
+        @calls_user_code
         def run() -> None:
             try:
                 function()
@@ -220,6 +225,7 @@ class EventLoop:
             ended: called on the loop, with the exception of the hook or None.
         """
 
+        @calls_user_code
         async def run() -> None:
             current_task.local.set(execution)
             raised: BaseException | None = None
@@ -237,6 +243,7 @@ class EventLoop:
         self._hooks.add(future)
         future.add_done_callback(self._hooks.discard)
 
+    @calls_user_code
     def wait_for_hooks(self) -> None:
         """Block until the started hooks have ended. Called in the main thread at worker exit."""
         for future in list(self._hooks):
@@ -345,6 +352,7 @@ class EventLoop:
             self._running.pop((call.client, call.number), None)
             self._ended(instance, group)
 
+    @calls_user_code
     async def _answer(self, method: Method, call: ActorCall, execution: Execution) -> None:
         runner, workplace = self._runner, self._workplace
         attempts = method.retries
@@ -422,7 +430,7 @@ class EventLoop:
             if values.kept and not self._will_look:
                 self._will_look = True
                 self.loop.call_later(_IDLE_S, self._look_through)
-        self._workplace.runtime.flush()
+        self._workplace.runtime.sender.flush()
 
     def _look_through(self) -> None:
         """Calls may have ended: what none has used twice in a row is let go."""
@@ -461,6 +469,7 @@ class EventLoop:
             if execution.place is instance.place:
                 self.loop.call_soon_threadsafe(task.cancel)
 
+    @calls_user_code
     def _cancel_tasks(self) -> None:
         """Cancel the remaining tasks, so that their finally clauses run."""
         left = asyncio.all_tasks(self.loop)
@@ -469,4 +478,4 @@ class EventLoop:
         if left:
             self.loop.run_until_complete(asyncio.wait(left, timeout=1.0))
         self.loop.run_until_complete(self.loop.shutdown_asyncgens())
-        self._workplace.runtime.flush()
+        self._workplace.runtime.sender.flush()

@@ -124,7 +124,7 @@ class Threads:
             current_task.local.set(None)
         workplace = runner.workplace
         if workplace.outbound.unsent and not group.waiting:
-            workplace.runtime.flush()
+            workplace.runtime.sender.flush()
         else:
             workplace.linger(more=True)
         self._call_ended(instance)

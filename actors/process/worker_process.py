@@ -17,7 +17,6 @@ from typing import Any
 
 from zray.client.core_worker import Runtime
 from zray.host.paths import native
-from zray.protocol import messages
 from zray.protocol.limits import EDGE_BACKLOG_BYTES_MAX
 from zray.protocol.units import CPU
 from zray.serialization import functions, sys_path
@@ -49,9 +48,9 @@ class Worker(Workplace):
     def __init__(self, runtime: Runtime, notes: Notes, around: Around) -> None:
         super().__init__(runtime, notes)
         self._around = around
-        runtime.env_vars = around.variables
+        runtime.job.env_vars = around.variables
         self._code: dict[bytes, Any] = {}
-        self._devices = Devices(os.environ, runtime.welcome["resources"])
+        self._devices = Devices(os.environ, runtime.connection.welcome["resources"])
         self._math_threads = MathThreads()
         self.usage = self.events.usage = Usage(self.events.used)
 
@@ -73,17 +72,17 @@ class Worker(Workplace):
             if is_due:
                 if self.values.kept:
                     self.values.look_through()
-                self.runtime.flush()
+                self.runtime.sender.flush()
                 if self.is_full:
                     self.await_room()
             elif more or self.queue.items:
                 # That may take long: the background thread sends what has ended before.
-                self.runtime.background.arm_late()
+                self.runtime.timers.arm_late()
 
     def await_room(self) -> None:
         """Wait until callers have read some of what they were sent, or have died."""
         while self.is_full and self.exiting is None:
-            self.runtime.drain_outbound(_ROOM_S, EDGE_BACKLOG_BYTES_MAX)
+            self.runtime.receiver.drain_outbound(_ROOM_S, EDGE_BACKLOG_BYTES_MAX)
 
     def show_held(self, resources: Mapping[str, int], gpus: list[str]) -> None:
         """Let user code see the devices it was given, and compute on its CPUs."""
@@ -122,20 +121,15 @@ class Worker(Workplace):
         code = self._code.get(identity)
         if code is None:
             self._around.check()
-            data = self.fetch_code(identity)  # It says what the job can import.
+            data = self.runtime.functions.fetch(identity)  # It says what the job can import.
             if self._around.hook is not None:
-                self._around.call_hook(lambda hook: functions.load(self.fetch_code(hook)))
+                self._around.call_hook(
+                    lambda hook: functions.load(self.runtime.functions.fetch(hook))
+                )
             code = self._code[identity] = functions.load(data)
         return code
 
-    def fetch_code(self, identity: bytes) -> bytes:
-        """Return code from the GCS; with that of a job new to this worker comes what it imports."""
-        data, job = self.runtime.request(messages.GET_FUNCTION, identity)
-        if job is not None:
-            self._join_job(job)
-        return bytes(data)
-
-    def _join_job(self, job: dict[str, Any]) -> None:
+    def join_job(self, job: dict[str, Any]) -> None:
         """Import what the job's driver can import, in its order, from where it runs."""
         folder = None if self._around.folder else job["cwd"] and native(job["cwd"])
         if folder and os.path.isdir(folder):
@@ -143,8 +137,8 @@ class Worker(Workplace):
         sys.path[:] = self._around.path(list(map(native, job["path"])))
         sys_path.begin()
         os.environ["ZRAY_JOB_ID"] = job["job"]
-        self.runtime.namespace = job["namespace"]
-        self.runtime.errors.is_on = job.get("errors", True)
+        self.runtime.job.namespace = job["namespace"]
+        self.runtime.error_log.is_on = job.get("errors", True)
 
     def run_exit_functions(self) -> None:
         """Run them now: the node ends this process at our next word."""
@@ -168,9 +162,9 @@ class Worker(Workplace):
 
     def crash(self, status: int) -> None:
         """User code has called sys.exit(): its worker is gone, what it had done before is not."""
-        self.runtime.flush()
+        self.runtime.sender.flush()
         self.events.send()
-        self.runtime.drain_outbound(DRAIN_S)
+        self.runtime.receiver.drain_outbound(DRAIN_S)
         time.sleep(_REPORT_S)
         self.leave_now(status)
 

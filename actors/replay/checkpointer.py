@@ -129,7 +129,8 @@ class Checkpointer:
             known.say()
         start = self._pins.prepare_checkpoint(encoded.refs, self._repeats.held())
         if self._runtime.session.outbox.calls:
-            self._runtime.flush()  # The node must know every object that the checkpoint names.
+            # The node must know every object that the checkpoint names.
+            self._runtime.sender.flush()
         streams = checkpoint.streams() if log.is_replayed else b""
         fields = (log.completed, self._instance.last, self._replies.unconfirmed, streams)
         is_final = self._interactions.has_interacted()

@@ -82,7 +82,7 @@ class Floor:
         """Who has called actors that are to be told when that is over."""
         self.reads = 0
         """How often a call has begun to wait."""
-        workplace.runtime.before_wait = self._count
+        workplace.runtime.hooks.before_wait = self._count
         recorded_clocks.record(
             self._recorded, self._is_ours, self._is_final, thread=lambda: self._thread
         )
@@ -123,8 +123,8 @@ class Floor:
         speaker.chance.bring()
         self._speaker = self._workplace.journaled = speaker
         runtime = self._workplace.runtime
-        runtime.on_life_told, runtime.objects.before_result = speaker.is_final, None
-        runtime.before_passing = speaker.before_passing
+        runtime.hooks.on_unreplayable, runtime.objects.before_result = speaker.is_final, None
+        runtime.hooks.before_passing = speaker.before_passing
         self._repeatable.marks = speaker.marks
         self._open_journal(speaker)
         return True

@@ -200,7 +200,7 @@ class Repeats:
         known = KnownCall(mark.maker, mark.position, call.method, *of_caller)
         held = self._references(known)
         if held:
-            self._workplace.runtime.flush()  # The node is to know of what the journal names.
+            self._workplace.runtime.sender.flush()  # The node is to know of what the journal names.
         self.known.keep(known, call=number)
         if held:
             self._held[mark.maker, mark.position] = held  # Now: it may have taken another's place.

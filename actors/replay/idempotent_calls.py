@@ -11,7 +11,7 @@ import threading
 from typing import Any
 
 from zray import errors
-from zray.client.core_worker import STREAMING
+from zray.client.actor_client import STREAMING
 from zray.client.task_context import Execution
 from zray.session.routes import ActorRoute
 
@@ -65,7 +65,7 @@ class RepeatableCalls:
         keep: object,
     ) -> int:
         """Do as Runtime.call_actor() does."""
-        call = self._runtime.call_actor
+        call = self._runtime.actors.call
         execution, number = self._task
         now = current_task.local.get() or current_task.main
         if now is execution and now is not None and now.number == number and returns != STREAMING:
@@ -129,9 +129,9 @@ class RepeatableCalls:
         runtime = self._runtime
         if self._workplace.journaled is not None:
             return  # Its journal has what came of them.
-        if runtime.before_wait is not None:
-            runtime.before_wait()  # What a task that runs has ended before it.
-        runtime.flush()
+        if runtime.hooks.before_wait is not None:
+            runtime.hooks.before_wait()  # What a task that runs has ended before it.
+        runtime.sender.flush()
 
     def _settle(self) -> None:
         """Those who have ended are over where what came of them has left, or is in a journal."""
@@ -153,14 +153,14 @@ class RepeatableCalls:
             route = runtime.session.actors.routes.get(actor)
             if route is not None:
                 self._tell(route, Mark(b"", 0, makers))
-        runtime.flush()
+        runtime.sender.flush()
         self.has_news = self.marks.has_news
 
     def _tell(self, route: ActorRoute, mark: Mark) -> None:
         """Call an actor and forget it: where that fails nobody wants to know."""
         runtime = self._runtime
         try:
-            number = runtime.call_actor(route, with_mark(_READY, mark), 0, (), {}, -1, None)
+            number = runtime.actors.call(route, with_mark(_READY, mark), 0, (), {}, -1, None)
         except errors.PendingCallsLimitError:  # The next time, then.
             with self._lock:
                 self.marks.not_called(route.actor, mark)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from sys import modules
 
 from zray.client.core_worker import Runtime
+from zray.client.receiver import Receiver
 
 from .checkpoint import NUMPY_STREAMS
 from .context_switch import Floor
@@ -16,7 +17,7 @@ from .context_switch import Floor
 class InteractionTracker:
     """Detects task submissions, actor calls, borrowed references and waits by their counters."""
 
-    def __init__(self, runtime: Runtime, waits: Runtime | Floor) -> None:
+    def __init__(self, runtime: Runtime, waits: Receiver | Floor) -> None:
         self.tasks, self.references = runtime.session.tasks, runtime.session.references
         self.waits = waits
         self.unreplayable = 0

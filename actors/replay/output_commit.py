@@ -60,7 +60,7 @@ class KeptElsewhere:
         """The last one that has named objects, and the last one whose objects are at two nodes:
         above all those of former lives, which may be answered still."""
         self._moved = threading.Condition()
-        rules = runtime.lifeline_rules
+        rules = runtime.connection.control_handlers
         heard = rules.setdefault(messages.JOURNAL_KEPT, _Heard())
         assert isinstance(heard, _Heard)
         heard[instance.actor] = self
@@ -84,12 +84,12 @@ class KeptElsewhere:
 
     def _ask(self, named: list[ObjectId] | None = None) -> None:
         self._asked = True
-        self._runtime.call(messages.JOURNALED, self._actor, self._question, named or [])
+        self._runtime.sender.notify(messages.JOURNALED, self._actor, self._question, named or [])
 
     def await_begun(self, call: int) -> None:
         """Wait until the copy knows that this call runs, and all that had ended before it."""
         with self._moved:
-            while self._begun < call and self._runtime.node_died is None:
+            while self._begun < call and self._runtime.connection.node_died is None:
                 if not self._asked:
                     self._ask()
                 self._moved.wait(_LOOK_S)
@@ -99,7 +99,7 @@ class KeptElsewhere:
         self._question = question = self._question + 1
         self._ask(objects)
         with self._moved:
-            while self._answered < question and self._runtime.node_died is None:
+            while self._answered < question and self._runtime.connection.node_died is None:
                 self._moved.wait(_LOOK_S)
 
     def kept(self, done: int, begun: int, answered: int) -> None:
@@ -118,4 +118,4 @@ class KeptElsewhere:
             self._moved.notify_all()
         if waiting:
             self._ask()
-        self._runtime.flush()
+        self._runtime.sender.flush()

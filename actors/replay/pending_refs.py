@@ -124,7 +124,7 @@ class Unfinished:
         if not rows:
             return []
         runtime, references = self._runtime, self._session.references
-        answers = dict(runtime.request(messages.HOLD, [result for result, *_ in rows], True))
+        answers = dict(runtime.rpc.request(messages.HOLD, [result for result, *_ in rows], True))
         kept: list[ObjectRef[Any]] = []
         for identity, place in answers.items():
             if place is not None:
@@ -145,7 +145,7 @@ class Unfinished:
                     references.made_again[object_id(identity[:8], former)] = key
                     references.share(key)
                     kept.append(ObjectRef(runtime, key))
-        runtime.flush()
+        runtime.sender.flush()
         return kept
 
     def _submit(
@@ -165,7 +165,7 @@ class Unfinished:
     ) -> int:
         actor, method, retries, is_journaled = details
         session = self._session
-        route = self._runtime.watch_actor(actor, -1)
+        route = self._runtime.actors.watch(actor, -1)
         route.is_journaled = is_journaled
         number = session.tasks.take_numbers()
         record = unpack_record(arguments)

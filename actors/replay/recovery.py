@@ -70,12 +70,12 @@ class Recovery:
     ) -> None:
         self._workplace, self._instance, runtime = workplace, instance, workplace.runtime
         commit = None
-        if _needs_replica(instance, runtime.node):
+        if _needs_replica(instance, runtime.connection.node):
             commit = KeptElsewhere(runtime, instance, workplace.outbound.reply)
         journal = _open_journal(workplace, instance)
         queue = workplace.queue.items if floor is None else instance.waiting
         is_replayed = instance.details["recovery"] != "state"
-        self._interactions = tracker = InteractionTracker(runtime, floor or runtime)
+        self._interactions = tracker = InteractionTracker(runtime, floor or runtime.receiver)
         self._replies = replies = ReplyLog(workplace, journal, commit)
         self._pins = pins = ReferencePins(workplace, journal, commit)
         self._repeats = repeats = Repeats(workplace, journal, instance)
@@ -96,8 +96,10 @@ class Recovery:
     def _install_hooks(self) -> None:
         runtime, running = self._workplace.runtime, self._instance.running
         self._workplace.journaled = self
-        runtime.on_life_told = mark = self._interactions.mark_unreplayable
-        runtime.before_passing = self._pins.await_replicas if self._replies.output_commit else None
+        runtime.hooks.on_unreplayable = mark = self._interactions.mark_unreplayable
+        runtime.hooks.before_passing = (
+            self._pins.await_replicas if self._replies.output_commit else None
+        )
         if self.log.is_replayed:
             read = self._determinants.read
             recorded_clocks.record(read, lambda: current_task.main is running, mark)
@@ -236,7 +238,7 @@ def _open_journal(workplace: Workplace, instance: Instance) -> Journal:
         time.sleep(_DISK_FULL_RETRY_S)
         instance.running.name = name
 
-    path = journal_path(workplace.runtime.directory, instance.actor)
+    path = journal_path(workplace.runtime.connection.directory, instance.actor)
     while is_partial(path):  # The node has no space for the rest of the replica.
         wait_for_space(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path))
     # An earlier incarnation may have died before it created the file. The node never restarts an

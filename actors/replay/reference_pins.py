@@ -73,7 +73,8 @@ class ReferencePins:
 
     def _log_unfinished(self, refs: Sequence[ObjectRef[Any]]) -> int:
         self._share(refs)
-        self._runtime.flush()  # The flush turns coalescing tasks into batches, which rows() reads.
+        # The flush turns coalescing tasks into batches, which rows() reads.
+        self._runtime.sender.flush()
         rows = self.unfinished.rows(refs)
         offset = self._journal.append(journal_reader.UNFINISHED, packb(rows)) if rows else NO_RECORD
         inputs = [object_id for *_fields, object_ids in rows for object_id in object_ids]

@@ -35,9 +35,9 @@ _PLAIN = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]*)(?:==([A-Za-z0-9.+!]+))?")
 _COMPLETE = "complete"
 """A file that an environment gets last."""
 _SAID_MAX = 4000
-PROBE = "from zray.actors import beginning; beginning.import_everything()"
+PROBE = "from zray.actors.process import bootstrap; bootstrap.import_everything()"
 """A program that fails in an interpreter in which no worker could start."""
-_DOWNLOAD = "import sys; from zray.actors import packages; packages.download(*sys.argv[1:])"
+_DOWNLOAD = f"import sys; from {__name__} import download; download(*sys.argv[1:])"
 _UNUSED_S = 30 * 24 * 3600.0
 
 

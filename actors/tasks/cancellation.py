@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.client.task_context import Execution
+from zray.interrupts.reentrancy import calls_user_code
 from zray.net.retry import start_thread
 from zray.serialization import closure_tasks
 from zray.serialization.blob import PLAIN
@@ -39,11 +40,13 @@ END: Any = object()
 # nothing that an exception could leave half done.
 
 
+@calls_user_code
 def invoke(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Call a user's function."""
     return function(*args, **kwargs)
 
 
+@calls_user_code
 def invoke_each(
     function: Callable[..., Any], items: list[Any], results: list[Any], encode: Callable[[Any], Any]
 ) -> None:
@@ -54,6 +57,7 @@ def invoke_each(
         append(value if type(value) in PLAIN else encode(value))
 
 
+@calls_user_code
 def advance(iterator: Iterator[Any]) -> Any:
     """Return the next value of a user's generator, or END."""
     return next(iterator, END)
@@ -115,7 +119,7 @@ class Interrupts:
             return None
         running.cancel(number)
         self._wanted = (client, number)
-        self._runtime.check_interrupt = self._check
+        self._runtime.hooks.check_interrupt = self._check
         insist = partial(self._insist, client, number)
         start_thread(threading.Thread(target=insist, name="zray-interrupt", daemon=True))
         return running
@@ -131,7 +135,7 @@ class Interrupts:
         if self._wanted == wanted:
             self._wanted = None
         if self._wanted is None:
-            self._runtime.check_interrupt = None
+            self._runtime.hooks.check_interrupt = None
 
     def _runs(self, wanted: tuple[bytes, int]) -> bool:
         running = self.running

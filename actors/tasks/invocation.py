@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from zray.client.core_worker import STREAMING
+from zray.client.actor_client import STREAMING
 from zray.client.task_context import Execution
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import return_number

@@ -48,11 +48,11 @@ class Prefetch:
             with runtime.lock:
                 for key in keys:
                     references.restore(key)
-            runtime.locate(keys, Purpose.PREFETCH)
+            runtime.waiter.locate(keys, Purpose.PREFETCH)
             self.held[task] = keys
             asked = True
         if asked:
-            runtime.flush()
+            runtime.sender.flush()
 
     def drop(self, task: Task) -> None:
         """A task has run, and has its arguments by itself."""

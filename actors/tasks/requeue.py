@@ -49,10 +49,10 @@ class LongTasks:
         if runs is None:
             return
         if now - self._since < _LONG_S:
-            runtime.background.arm_late()  # It may be long: look again.
+            runtime.timers.arm_late()  # It may be long: look again.
             return
-        runtime.background.look_in(min(now - self._since, _PAUSE_MAX_S))
-        runtime.read_pending()
+        runtime.timers.tick_in(min(now - self._since, _PAUSE_MAX_S))
+        runtime.receiver.read_pending()
         self._release()
         work = queue.running
         if work is not None and work.direct:
@@ -62,7 +62,7 @@ class LongTasks:
         for queued in queue.give_back_queued():
             self._tell(queued.client, queued.first, 0, queued.count)
         if runtime.session.outbox:
-            runtime.flush()
+            runtime.sender.flush()
 
     def _runs(self) -> tuple[bytes, int] | None:
         """Return whose task runs for a lease holder, and its number."""

@@ -75,7 +75,7 @@ class TaskRunner:
         self._pack = packer()
         self.long_tasks = LongTasks(workplace, interrupts, self.release)
         self._prefetch = Prefetch(workplace.runtime)
-        workplace.runtime.before_wait = self._before_wait
+        workplace.runtime.hooks.before_wait = self._before_wait
         self.surroundings = Surroundings(self._before_wait)
         values.before_fetch = self._look_ahead
 
@@ -92,11 +92,11 @@ class TaskRunner:
             place = Place(task_class.resources, work.gpus, task_class.group)
             task_class.place = place
         running = Execution(work.client, work.first, task_class.name, place)
-        workplace.runtime.captured_group = task_class.captured
+        workplace.runtime.job.captured_group = task_class.captured
         current_task.main = self._interrupts.running = running
         self.values.work = work
         if work.direct:
-            workplace.runtime.background.arm_late()  # It may be long: see requeue.py.
+            workplace.runtime.timers.arm_late()  # It may be long: see requeue.py.
         try:
             items = self._load(work)
             if work.direct and work.count == 1 == task_class.returns and type(items) is list:
@@ -128,7 +128,7 @@ class TaskRunner:
             if low >= high:
                 break
             if high - low > 1 or work.direct or workplace.outbound.unsent:
-                workplace.runtime.background.arm_late()
+                workplace.runtime.timers.arm_late()
             if step_max == 1:
                 running.name = work.name_of(low)
             started = _now()
@@ -414,7 +414,7 @@ class TaskRunner:
         if not notes.ended(step.work.client, step.work.first, item, packed):
             with self.workplace.queue.lock:
                 self._send_so_far(step, len(step.outcomes))
-            self.workplace.runtime.flush()
+            self.workplace.runtime.sender.flush()
             self.forget_sent()
             notes.has_left(item)
 

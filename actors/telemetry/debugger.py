@@ -29,7 +29,7 @@ def wait_for_debugger(runtime: Runtime, frame: FrameType) -> None:
         runtime: of this worker.
         frame: that of who has called breakpoint().
     """
-    path = os.path.join(runtime.directory, f"{os.getpid()}{BREAKPOINT}")
+    path = os.path.join(runtime.connection.directory, f"{os.getpid()}{BREAKPOINT}")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         try:
@@ -37,13 +37,13 @@ def wait_for_debugger(runtime: Runtime, frame: FrameType) -> None:
             where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
             print(
                 f"breakpoint() at {where} waits: on {socket.gethostname()} run"
-                f" zray-node debug {os.getpid()} --dir {runtime.directory}",
+                f" zray-node debug {os.getpid()} --dir {runtime.connection.directory}",
                 file=sys.stderr,
                 flush=True,
             )
             while not select.select([listener], [], [], _LOOK_S)[0]:
-                if runtime.check_interrupt is not None:
-                    runtime.check_interrupt()
+                if runtime.hooks.check_interrupt is not None:
+                    runtime.hooks.check_interrupt()
             connection = listener.accept()[0]
         finally:
             os.unlink(path)

@@ -182,7 +182,7 @@ class Events:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._worker = runtime.process.hex()
+        self._worker = runtime.connection.process.hex()
         self._pid = os.getpid()
         self._sending = threading.Lock()
         self.buffer = EventBuffer(EVENTS_UNSENT_MAX, self._first)
@@ -193,10 +193,9 @@ class Events:
         self._used: list[list[Any]] = []
         self.stretch = Stretch(self.ran)
         """That of the main thread."""
-        runtime.on_due = self.send
 
     def _first(self) -> None:
-        self._runtime.due_in(EVENTS_LINGER_S)
+        self._runtime.timers.report_in(EVENTS_LINGER_S)
 
     def raised(self, error: BaseException, where: str) -> None:
         """User code has raised this in a function or method (any thread)."""
@@ -220,11 +219,11 @@ class Events:
 
     def send_in_parts(self, question: int | None = None) -> Iterator[None]:
         """Do the same, and let the caller do something else between two messages."""
-        self._runtime.tell_notes()
+        self._runtime.send_reports()
         rows, dropped = self.buffer.take()
         # One offset for all of them: the wall clock may be set while they wait.
         offset = time.time() - time.monotonic()
-        call = self._runtime.call
+        call = self._runtime.sender.notify
         for at in range(0, len(rows), EVENTS_BATCH_MAX):
             # In parts: the thread that runs user code must not wait for the packing of all.
             part = rows[at : at + EVENTS_BATCH_MAX]

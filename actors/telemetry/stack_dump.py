@@ -57,7 +57,7 @@ class Running:
         """
         # What lies unread in the inbox waits as well.
         runtime, until = self._workplace.runtime, time.monotonic() + _READ_S
-        while not runtime.read_pending(ROWS_MAX) and time.monotonic() < until:
+        while not runtime.receiver.read_pending(ROWS_MAX) and time.monotonic() < until:
             continue
         running: list[dict[str, Any]] = []
         for frame in threads.values():

@@ -35,8 +35,8 @@ QUESTIONS = (
     *("stragglers", "map", "memory", "shuffle"),
     *("links", "transfer", "gcs", "voters", "scaling"),
     *("remote_call", "gateway", "three_nodes", "control_during_bulk"),
-    *("broadcast", "joining", "detection", "failover", "ledger", "endurance"),
-    *("embedding", "page", "libraries", "collectives"),
+    *("broadcast", "joining", "detection", "failover", "lineage_log", "endurance"),
+    *("embedding", "dashboard", "libraries", "collectives"),
 )
 TIME_LIMIT_S = 180.0
 """A question that has not answered by then hangs: the stacks of its process are shown. One that

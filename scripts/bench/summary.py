@@ -397,7 +397,7 @@ BUDGETS = (
     ),
     Budget(
         "task specs into the ledger",
-        "ledger",
+        "lineage_log",
         "append",
         value=_cell("per s"),
         unit="per s",
@@ -407,7 +407,7 @@ BUDGETS = (
     ),
     Budget(
         "CPU time of a task with the ledger",
-        "ledger",
+        "lineage_log",
         "task",
         value=_cell("CPU µs per task"),
         unit="µs",

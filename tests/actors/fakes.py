@@ -14,10 +14,12 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
+from tests.offline import AllParts
 from zray.actors.process.worker_process import Worker
 from zray.actors.runtime_env.activation import Around
 from zray.actors.work_queue import TaskClass, TaskRange
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import JobState, Runtime
+from zray.client.hooks import Hooks
 from zray.client.lineage_reporter import Origins
 from zray.interrupts.locks import OwnLock
 from zray.protocol import frames
@@ -27,7 +29,7 @@ from zray.store.started_calls import Notes
 ME, NODE, CALLER, OTHER = b"a-worker", b"the-node", b"a-caller", b"somebody"
 
 
-class FakeRuntime:
+class FakeRuntime(AllParts):
     """A worker's runtime without a socket."""
 
     def __init__(self) -> None:
@@ -35,20 +37,19 @@ class FakeRuntime:
         self.lock = threading.RLock()
         self.session = Session(ME, NODE, lambda what, reason: b"\x02" + what.encode())
         self.welcome: dict[str, Any] = {"resources": {}}
-        self.inbox = SimpleNamespace(backlog_bytes=0)
-        self.check_interrupt: Callable[[], None] | None = None
+        self.transport = SimpleNamespace(backlog_bytes=0, send=self.send)
+        self.hooks, self.job = Hooks(), JobState()
         self.flushed = 0
-        self.last_flush = 0.0
+        self.flush_began = 0.0
         self.sent: list[tuple[Any, ...]] = []
         self.forwarded: list[bytes] = []
         self.unsent: tuple[Any, ...] = (self.session.outbox.calls, self.session.outbox.messages)
         self.send_lock = OwnLock()
-        self.peers = self
-        self.questions = SimpleNamespace(ahead=[])
+        self.rpc = SimpleNamespace(queue=SimpleNamespace(prefetches=[]))
         self.arrivals: deque[Callable[[], object]] = deque()
         self.cancelled: list[tuple[int, bool]] = []
-        self.background = self
-        self.origins = Origins(cast(Runtime, self))
+        self.tasks = self
+        self.lineage = Origins(self, self)
         self.armed = 0
 
     def send(
@@ -65,7 +66,7 @@ class FakeRuntime:
     def flush(self) -> None:
         self.flushed += 1
 
-    def due_in(self, _seconds: float) -> None:
+    def report_in(self, _seconds: float) -> None:
         """Call nothing back: no clock runs here."""
 
     def wait_until(self, ready: Callable[[], bool]) -> bool:

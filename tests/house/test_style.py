@@ -26,8 +26,6 @@ DECODERS = (
     *("zray/net/direct_channel.py", "zray/dashboard/auth.py"),
     *("zray/host/requirements.py", "zray/launch/config.py"),
 )
-# Temporary exemptions: these paths still read records by position. Do not add to this list.
-NOT_YET_NAMED = ("actors/replay/", "zray/client/")
 UNFINISHED = re.compile(r"\b(?:TO" r"DO|FIX" r"ME|X" r"XX|HA" r"CK)\b|NotImpl" r"ementedError\b")
 PLACES = re.compile(r"/wo" r"rk/|/ro" r"ot/|/ho" r"me/\w")
 
@@ -114,7 +112,7 @@ def test_only_decoders_read_a_field_by_position():
     problems = [
         f"{source.name}:{node.lineno}: {ast.unparse(node)}: unpack the record or use a NamedTuple"
         for source in python_files(*PACKAGES)
-        if source.name not in DECODERS and not source.name.startswith(NOT_YET_NAMED)
+        if source.name not in DECODERS
         for node in source.nodes
         if isinstance(node, ast.Subscript)
         and isinstance(node.value, ast.Name | ast.Attribute)

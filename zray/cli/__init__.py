@@ -14,7 +14,7 @@ Never   is imported by what runs tasks: typer and its colours are for people at 
     status.py  status.py  logs.py  bench.py  drain.py  keys.py  gateway.py  replay.py  debug.py
     gcs.py               which nodes share the cluster's tables
     backup.py        these tables as a file, and a new cluster of what is left of an old one
-    backup.py       what a cluster begins with that has the tables of another one
+    restore.py       what a cluster begins with that has the tables of another one
     launch.py            the commands of these names
     lineage.py           asks how an object came to be
     lineage_graph.py     puts the answers together; lineage_text.py and lineage_svg.py show it

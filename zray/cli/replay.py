@@ -57,10 +57,12 @@ def replay(actor: str, directory: str | None, asked: Asked) -> int:
     with zray.init(running, log_to_driver=False):
         runtime = _global_state.runtime()
         if asked.export is not None:
-            return _export(identity, records, runtime.fetch_code, asked.export)
+            return _export(identity, records, runtime.functions.fetch, asked.export)
         from zray.actors.values import Values
 
-        load = partial(_load, asked.diff, lambda code: functions.load(runtime.fetch_code(code)))
+        load = partial(
+            _load, asked.diff, lambda code: functions.load(runtime.functions.fetch(code))
+        )
         return _step(records, Values(runtime), load, asked)
 
 

@@ -1,41 +1,46 @@
-"""A process of users' code as its node sees it: a driver, or a worker.
+"""The I/O layer of a driver or worker process, around the state machine in zray/session.
 
-What    One session (zray/session/, the machine) with sockets, threads and shared memory around it;
-        what the API and a worker do through it.
-Never   starts a node, or imports one.
+CoreWorker (core_worker.py) assembles these parts. Each one is given only those above it here:
 
-    core_worker.py       submit, call, put, get, wait: what everybody uses; the limit of pending
-    calls
-    get.py          what get() waits for: one value, many, a map
-    wait.py         the waits for some of many refs
-    asyncio_futures.py        futures of asyncio, for refs
-    thread_futures.py       of concurrent.futures, for refs
-    arguments.py     of a call, on their way out
-    slab.py          one shared object for the mid-sized arguments of many calls
-    maps.py          the items of f.map()
-    runtime_env.py  what a task has around it, as variables of its process
-    runtime_env_upload.py    folders and modules that go there
-    placement_groups.py        what a process knows of placement groups when it submits
-    connection.py    sockets and threads around the session; get() blocks here, and reads itself
-    sender.py       its half that sends
-    periodic.py        what has to happen while nobody calls, and when
-    io_thread.py    the thread that does so
-    inbox_loop.py    what an event loop that reads the inbox instead is told
-    leader_follower.py         threads that wait while another one reads the inbox, and who wakes
-    them
-    rpc.py     requests to the node, and their answers
-    store_client.py       values of this process: inline bytes, or extents of shared memory
-    buffer_pool.py       which shared memory this process may write to
-    cyclic_gc.py        garbage that keeps some of it
-    task_context.py     one run of user code in a worker
-    lineage_reporter.py       what was made of what, for the lineage
-    metrics.py       users' own figures, until the node is told
-    deferred_calls.py      calls that a finalizer or a handler makes in the middle of our own work
-    debug_state.py        what a process says of itself when its node asks
-    driver_logs.py          what workers print, at the driver
-    progress.py      progress bars of many processes, at the driver
-    unhandled_errors.py       errors that nobody asked for
-    ends.py          how a client ends that can't connect, or is not wanted
-    data_calls.py    arguments that nobody unpickles
-    gateway.py       the runtime of a driver with a gateway's key
+    hooks.py               callbacks into the code that executes tasks and actors
+    connection.py          the sockets, the locks and the session; failure and shutdown
+    timers.py              deadlines of background work, and the flush timer
+    requests.py            requests that await a reply
+    sender.py              flushes the session's outbox
+    receiver.py            reads messages in the thread that waits for them
+    rpc.py                 request and reply with the node
+    object_waiter.py       waits until objects are ready
+    store_client.py        writes and reads values in the node's shared memory
+    get.py                 get()
+    function_table.py      exports and fetches code
+    lineage_reporter.py    reports lineage that the node cannot see
+    metrics.py             buffers the user's metrics
+    deferred_calls.py      queues the calls that finalizers and signal handlers make
+    slab.py                one shared object for the mid-sized arguments of many calls
+    task_client.py         submits and cancels tasks
+    actor_client.py        creates, calls and kills actors
+    reclaim.py             gives memory and leased workers back to the node
+    periodic.py            the work that timers trigger
+    io_thread.py           the background thread
+
+Used by those parts, or built on them:
+
+    parts.py               the protocol by which an ObjectRef names the parts
+    leader_follower.py     the threads that wait while another one reads
+    buffer_pool.py         extents of shared memory that this process may write to
+    arguments.py           encodes the arguments of a call
+    maps.py                encodes the items of a map
+    data_calls.py          encodes arguments as plain data, without pickles
+    gateway.py             the restricted CoreWorker of a gateway's key
+    wait.py                wait()
+    asyncio_futures.py     `await ref`
+    thread_futures.py      ref.future()
+    placement_groups.py    resolves the placement group of a submission
+    runtime_env.py         turns a runtime_env into environment variables
+    runtime_env_upload.py  uploads its directories, modules and requirements
+    task_context.py        the task or call that a thread is running
+    driver_logs.py         prints the output of workers in the driver
+    progress.py            shows their progress bars
+    unhandled_errors.py    prints errors that were never retrieved
+    debug_state.py         describes this process for the state API
 """

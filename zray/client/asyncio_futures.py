@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from zray.client.get import Gets, Ref
+    from zray.client.parts import Ref
+    from zray.client.sender import Sender
 
 
 def awaited(ref: Ref, loop: asyncio.AbstractEventLoop | None = None) -> asyncio.Future[Any]:
@@ -22,13 +23,13 @@ def awaited(ref: Ref, loop: asyncio.AbstractEventLoop | None = None) -> asyncio.
         loop = asyncio.get_running_loop()
     future: asyncio.Future[Any] = loop.create_future()
     client = ref.client
-    if client.is_ready(ref.key):
-        client.goes_on()
+    if client.waiter.is_ready(ref.key):
+        client.waiter.goes_on()
         _settle(future, ref)
         return future
     awaits = _awaits_in(loop)
     waiting = _Waiting(ref, future, awaits)
-    if client.when_ready(ref.key, waiting, send_soon=awaits.send_soon):
+    if client.waiter.when_ready(ref.key, waiting, send_soon=awaits.send_soon):
         waiting.settle()
     return future
 
@@ -44,15 +45,15 @@ class _Awaits:
         self._is_called = False
         self._sends = False
 
-    def send_soon(self, client: Gets) -> None:
+    def send_soon(self, sender: Sender) -> None:
         """Send what has gathered once all have run who are ready to: they may submit more."""
         if not self._sends:
             self._sends = True
-            self.loop.call_soon(self._send, client)
+            self.loop.call_soon(self._send, sender)
 
-    def _send(self, client: Gets) -> None:
+    def _send(self, sender: Sender) -> None:
         self._sends = False
-        client.send_unsent()
+        sender.flush_submissions()
 
     def came(self, waiting: _Waiting) -> None:
         """In whichever thread reads: what this one awaits is here."""
@@ -70,7 +71,7 @@ class _Awaits:
         except RuntimeError:  # The loop is closed: nobody waits any more.
             while self._here:
                 ref = self._here.popleft().ref
-                ref.client.heard(ref.key)
+                ref.client.getter.heard(ref.key)
 
     def _settle(self) -> None:
         """In the loop: hand over what has come so far. What comes now waits for other work."""
@@ -122,16 +123,18 @@ class _Waiting:
 
     def settle(self) -> None:
         """In the loop: hand over what is here."""
-        self.ref.client.goes_on()
+        self.ref.client.waiter.goes_on()
         if not self.future.done():
             _settle(self.future, self.ref)
         else:
-            self.ref.client.heard(self.ref.key)  # It was awaited with others, and one has failed.
+            self.ref.client.getter.heard(
+                self.ref.key
+            )  # It was awaited with others, and one has failed.
 
 
 def _settle(future: asyncio.Future[Any], ref: Ref) -> None:
     try:
-        value = ref.client.get_one(ref, None)
+        value = ref.client.getter.get_one(ref, None)
     except BaseException as error:
         # A future refuses StopIteration, and a loop would take another's cancel or interrupt for
         # its own: they come as the plain TaskError. Whoever gets the ref itself sees the type.

@@ -12,18 +12,19 @@ from collections.abc import Callable
 from functools import partial
 from mmap import PAGESIZE
 from threading import get_ident
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from zray import errors
-from zray.client.rpc import Question, Questions
+from zray.client.requests import Request
 from zray.interrupts.atomic import at_once
-from zray.interrupts.locks import StateLock
 from zray.interrupts.reentrancy import is_within_another_call
 from zray.protocol import messages
 from zray.protocol.outcome import ON_DISK
 
 if TYPE_CHECKING:
-    from zray.session.session import Session
+    from zray.client.connection import Connection
+    from zray.client.rpc import RpcClient
+    from zray.client.sender import Sender
 
 _AHEAD_BYTES = 8 << 20
 """Larger ones are not asked for ahead: the node has no spare ones of that size."""
@@ -31,29 +32,21 @@ _CACHE_SHARE = 4
 """At most a quarter of the store lies idle in one process's cache."""
 
 
-class _Client(Protocol):
-    """What extents use of their client."""
-
-    session: Session
-    lock: StateLock
-    questions: Questions
-
-    def flush(self) -> None: ...
-
-
 class Extents:
     """The extents of one process."""
 
-    def __init__(self, client: _Client, capacity_bytes: int) -> None:
-        self._client = client
-        self._capacity_bytes = capacity_bytes
+    def __init__(self, connection: Connection, sender: Sender, rpc: RpcClient) -> None:
+        self._connection = connection
+        self._sender = sender
+        self._rpc = rpc
+        self._capacity_bytes: int = connection.welcome["capacity"]
         self._cache: dict[int, list[int]] = {}
         self._cached_bytes = 0
         self._fresh: set[int] = set()
         """Idle extents that have to be committed before they are written to."""
-        self._taken: dict[int | Question, int] = {}
+        self._taken: dict[int | Request, int] = {}
         """Extents that have no name yet, and questions for one, each with the thread that asked."""
-        self._ahead: dict[int, Question] = {}
+        self._ahead: dict[int, Request] = {}
         """By size: questions for spare extents that nobody has needed yet."""
 
     def take_idle(self, nbytes: int) -> tuple[int, int, bool] | None:
@@ -64,7 +57,7 @@ class Extents:
         wanted = _in_pages(nbytes)
         if not self._cache.get(wanted):
             self.hear_ahead(waits=False)
-        with self._client.lock:
+        with self._connection.lock:
             found = self._pop(wanted)
             if found is None:
                 self._ask_ahead(wanted)
@@ -73,22 +66,22 @@ class Extents:
     def take(self, nbytes: int) -> tuple[int, int, bool]:
         """Return an extent to write to: (offset, its bytes, whether it has to be committed)."""
         wanted = _in_pages(nbytes)
-        client, me = self._client, get_ident()
+        connection, me = self._connection, get_ident()
         if self._taken:
             self.give_up()
         if wanted in self._ahead and not self._cache.get(wanted):
             self._fetch_ahead(wanted)
-        with client.lock:
-            if client.session.references.garbage:
-                client.session.references.collect()
+        with connection.lock:
+            if connection.session.references.garbage:
+                connection.session.references.collect()
             found = self._pop(wanted)
             if found is not None:
                 return found
-        question = Question()
+        question = Request()
         asked = partial(self._taken.__setitem__, question, me)
-        answer = client.questions.ask(question, messages.ALLOCATE, wanted, then=asked)
+        answer = self._rpc.send(question, messages.ALLOCATE, wanted, then=asked)
         offset, extent_bytes, fresh, spares = answer
-        with client.lock:
+        with connection.lock:
             cached = self._cache.setdefault(extent_bytes, [])
             at_once(
                 partial(cached.extend, spares),
@@ -117,22 +110,22 @@ class Extents:
 
     def _ask_ahead(self, extent_bytes: int) -> None:
         if extent_bytes <= _AHEAD_BYTES and extent_bytes not in self._ahead:
-            question = Question()
+            question = Request()
             noted = partial(self._ahead.__setitem__, extent_bytes, question)
-            questions = self._client.questions
-            questions.ask_ahead(question, messages.SPARES, extent_bytes, then=noted)
+            rpc = self._rpc
+            rpc.queue.prefetch(question, messages.SPARES, extent_bytes, then=noted)
 
     def _fetch_ahead(self, extent_bytes: int) -> None:
         """Add what the node has lent ahead to the idle extents."""
-        question, questions = self._ahead.get(extent_bytes), self._client.questions
-        if question is None or questions.is_unasked(question):
+        question, rpc = self._ahead.get(extent_bytes), self._rpc
+        if question is None or rpc.queue.is_unsent(question):
             return  # Whoever needs one now asks for it, and has the others along with it.
         try:
-            warm, fresh = questions.await_answer(question)
+            warm, fresh = rpc.await_reply(question)
         except errors.ZrayError:
             self._ahead.pop(extent_bytes, None)  # Told once: the next call asks anew.
             raise
-        with self._client.lock:
+        with self._connection.lock:
             if self._ahead.get(extent_bytes) is question:  # Of two threads one has them.
                 at_once(
                     partial(self._fresh.update, fresh),
@@ -155,18 +148,18 @@ class Extents:
         for taken in left:
             if isinstance(taken, int):
                 offsets.append(taken)
-            elif taken.answer is not None:
+            elif taken.reply is not None:
                 with contextlib.suppress(errors.ObjectStoreFullError):
                     offset, _extent_bytes, _fresh, spares = taken.value()
                     offsets += [offset, *spares]
-        known = [taken for taken in left if isinstance(taken, int) or taken.answer is not None]
+        known = [taken for taken in left if isinstance(taken, int) or taken.reply is not None]
         forget = [partial(self._taken.pop, taken, None) for taken in known]
         if not offsets:
             at_once(*forget)
             return
-        with self._client.lock:
-            self._client.session.outbox.call(messages.FREE, offsets, then=forget)
-        self._client.flush()
+        with self._connection.lock:
+            self._connection.session.outbox.call(messages.FREE, offsets, then=forget)
+        self._sender.flush()
 
     def keep(self, offset: int, extent_bytes: int, forget: Callable[[], object]) -> None:
         """Keep the extent of a private object that is gone. The caller holds the session's lock.
@@ -180,16 +173,16 @@ class Extents:
             offset >= ON_DISK
             or self._cached_bytes + extent_bytes > self._capacity_bytes // _CACHE_SHARE
         ):
-            self._client.session.outbox.call(messages.FREE, [offset], then=(forget,))
+            self._connection.session.outbox.call(messages.FREE, [offset], then=(forget,))
             return
         at_once(partial(self._cache.setdefault(extent_bytes, []).append, offset), forget)
         self._cached_bytes += extent_bytes
 
     def hear_ahead(self, *, waits: bool = True) -> None:
         """Learn what the node has lent ahead, so that give_back() has it. Takes no long time."""
-        self._client.questions.hear(self._ahead.values(), waits=waits)
+        self._rpc.read_replies(self._ahead.values(), waits=waits)
         for extent_bytes, question in list(self._ahead.items()):
-            if question.answer is not None:
+            if question.reply is not None:
                 self._fetch_ahead(extent_bytes)
 
     def give_back(self) -> None:
@@ -199,7 +192,7 @@ class Extents:
         self._fresh.clear()
         self._cached_bytes = 0
         if offsets:
-            self._client.session.outbox.call(messages.FREE, offsets)
+            self._connection.session.outbox.call(messages.FREE, offsets)
 
 
 def _in_pages(nbytes: int) -> int:

@@ -17,8 +17,9 @@ from types import CodeType, FrameType
 from typing import Any
 
 from zray import errors
-from zray.client.connection import Client
 from zray.client.core_worker import Runtime
+from zray.client.object_waiter import ObjectWaiter
+from zray.client.receiver import Receiver
 from zray.protocol import frames, messages
 from zray.protocol.limits import PROCESS_STATE_BYTES_MAX
 from zray.session import debug_state
@@ -30,8 +31,8 @@ ROWS_MAX = 1000
 
 _ROWS_MIN = 20
 _FRAMES_MAX = 30
-_AWAIT_KEYS = Runtime.await_keys.__code__
-_WAIT_UNTIL = Client.wait_until.__code__
+_AWAIT_KEYS = ObjectWaiter.await_keys.__code__
+_WAIT_UNTIL = Receiver.wait_until.__code__
 """The frames that a thread waits in."""
 _PACKAGE = os.path.dirname(os.path.abspath(errors.__file__)) + os.sep
 _STARTERS = (_PACKAGE, "<frozen", os.path.abspath(threading.__file__))
@@ -49,14 +50,14 @@ def install(runtime: Runtime, details: Details | None = None) -> None:
     """
 
     def answer(question: int, about: Any) -> None:
-        runtime.origins.send()  # Who asks may be after what they say.
+        runtime.lineage.send()  # Who asks may be after what they say.
         try:
             state = bounded(state_of(runtime, about, details))
         except Exception as error:  # The thread that hears of the node's end must go on.
             state = {"pid": os.getpid(), "error": f"{type(error).__name__}: {error}"}
-        runtime.call(messages.STATE, question, state)
+        runtime.sender.notify(messages.STATE, question, state)
 
-    runtime.lifeline_rules[messages.STATE_WANTED] = answer
+    runtime.connection.control_handlers[messages.STATE_WANTED] = answer
 
 
 def state_of(runtime: Runtime, about: bytes | None, details: Details | None) -> dict[str, Any]:
@@ -119,7 +120,7 @@ def awaited(runtime: Runtime, frame: FrameType | None) -> list[bytes]:
     while frame is not None:
         if frame.f_code is _AWAIT_KEYS:
             # The keys that have come are passed over: the wait itself knows the first one alone.
-            found = [key for key in frame.f_locals["keys"] if not runtime.is_ready(key)]
+            found = [key for key in frame.f_locals["keys"] if not runtime.waiter.is_ready(key)]
             break
         if frame.f_code is _WAIT_UNTIL:
             found = _keys_of(runtime, frame)

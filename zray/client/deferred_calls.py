@@ -10,6 +10,7 @@ order of calls.
 from __future__ import annotations
 
 import contextlib
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -17,13 +18,14 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
+from zray.interrupts.reentrancy import is_within_another_call
 from zray.protocol import outcome
 from zray.refs import ObjectRef
 from zray.serialization import blob
 from zray.serialization.exceptions import encode_exception
 
 if TYPE_CHECKING:
-    from zray.client.get import Gets
+    from zray.client.parts import Client
 
 _NUMBERS = 4096
 """The most calls that can be deferred at a time."""
@@ -33,7 +35,7 @@ _END_S = 2.0
 class DeferredCalls:
     """The deferred calls of one process."""
 
-    def __init__(self, runtime: Gets) -> None:
+    def __init__(self, runtime: Client) -> None:
         self._runtime = runtime
         self.calls: deque[tuple[list[int], Callable[[], Any]]] = deque()
         """A call stays in the queue until it has been submitted."""
@@ -49,6 +51,18 @@ class DeferredCalls:
         first = self._runtime.session.tasks.take_numbers(_NUMBERS)
         self._numbers = iter(range(first, first + _NUMBERS))
 
+    def must_defer(self) -> bool:
+        """Return whether an actor call must join the queue; if not, wait until it is empty."""
+        connection = self._runtime.connection
+        if connection.lock._is_owned() and connection.is_reentered():
+            return True
+        if self.calls:
+            # A handler must not wait: its thread may hold a lock that the deferred calls need.
+            if is_within_another_call(sys._getframe(1)):
+                return True
+            self.drain()
+        return False
+
     def add(self, call: Callable[[], Any], returns: int = 1) -> Any:
         """Queue a call, and return a placeholder for each reference that it returns."""
         if returns < 0:
@@ -63,7 +77,7 @@ class DeferredCalls:
                 " step of zray's own work"
             )
         self.calls.append((numbers, call))
-        self._runtime.wake.set()
+        self._runtime.connection.wakeup.set()
         made: list[ObjectRef[Any]] = [ObjectRef(self._runtime, number) for number in numbers]
         return made if returns > 1 else made[0] if made else None
 
@@ -80,7 +94,7 @@ class DeferredCalls:
                 thread.join()
 
     def _start(self) -> threading.Thread | None:
-        if self._runtime.loop is None:
+        if self._runtime.hooks.embedding_loop is None:
             thread = threading.Thread(target=self._work, name="zray-deferred", daemon=True)
             with contextlib.suppress(RuntimeError):  # No threads start at interpreter shutdown.
                 thread.start()
@@ -117,14 +131,14 @@ class DeferredCalls:
         finally:
             self._lock.release()
         if self.calls or self._come:  # begin() may have found the lock taken.
-            self._runtime.wake.set()
+            self._runtime.connection.wakeup.set()
 
     def _follow(self, number: int, made: ObjectRef[Any]) -> None:
         def come() -> None:
             self._come.append((number, made))
-            self._runtime.wake.set()
+            self._runtime.connection.wakeup.set()
 
-        if self._runtime.when_ready(made.key, come):
+        if self._runtime.waiter.when_ready(made.key, come):
             self._come.append((number, made))
 
     def _pass_on(self, number: int, made: ObjectRef[Any]) -> None:
@@ -145,7 +159,7 @@ class DeferredCalls:
                 references.contained[number] = held
             references.arrived(number, found)
             runtime.session.after_arrival()
-        runtime.turns.wake_all()
+        runtime.connection.followers.wake_all()
 
 
 class _Value:

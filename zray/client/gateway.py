@@ -1,11 +1,9 @@
-"""The runtime of a driver with a gateway's key: it calls the actors of a cluster, with data.
+"""The CoreWorker of a driver that holds a gateway's key: it may only call actors, with plain data.
 
-What    Calls carry their arguments in a form that no reader unpickles
-        (zray/serialization/safe_codec.py), and whatever would ship code, make or end something is
-        refused here, where the program reads why. The nodes of the cluster look again: they do not
-        trust this file.
-Never   pickles anything that leaves; results come back as the cluster's workers have made them.
-Spec    docs/explanation/threat-model.md, "Roles".
+Arguments are encoded so that no receiver unpickles them (zray/serialization/safe_codec.py). Any
+operation that would send code, or create or kill something, is refused here so that the program
+gets a clear error. The nodes check again, because they do not trust this process
+(docs/explanation/threat-model.md, "Roles").
 """
 
 from __future__ import annotations
@@ -13,8 +11,11 @@ from __future__ import annotations
 from typing import Any, NoReturn
 
 from zray import errors
+from zray.client.actor_client import ActorClient
 from zray.client.core_worker import Runtime
 from zray.client.data_calls import check_size
+from zray.client.function_table import FunctionTable
+from zray.client.rpc import RpcClient
 from zray.protocol import messages
 from zray.protocol.specs import ActorSpec
 from zray.session.routes import ActorRoute
@@ -22,18 +23,29 @@ from zray.session.routes import ActorRoute
 _KV_READS = frozenset(("get", "exists", "keys"))
 
 
-class GatewayRuntime(Runtime):
-    """A connected driver that may call, and may not ship code."""
+class _ReadOnlyRpc(RpcClient):
+    def request(self, kind: int, *fields: Any) -> Any:
+        if kind == messages.KV and (operation := fields[0]) not in _KV_READS:
+            _refuse(f"kv.{operation}() would change the cluster's table")
+        if kind == messages.KILL_ACTOR:
+            _refuse("zray.kill() would end an actor")
+        return super().request(kind, *fields)
 
-    def export(self, code: Any) -> tuple[bytes, list[Any]]:
-        """Refuse: functions and classes are code."""
+
+class _NoFunctions(FunctionTable):
+    def export(self, code: Any) -> NoReturn:
         name = getattr(code, "__qualname__", repr(code))
         _refuse(f"{name} would be sent to the cluster as code")
 
-    def put_code(self, identity: bytes, data: bytes) -> None:
-        """Send no source either."""
+    def put(self, digest: bytes, data: bytes) -> None:
+        """Keep source text in this process."""
 
-    def create_actor(
+
+class _DataOnlyActors(ActorClient):
+    sends_data_only = True
+    call = ActorClient.call_with_data
+
+    def create(
         self,
         class_id: bytes,
         details: ActorSpec,
@@ -41,26 +53,23 @@ class GatewayRuntime(Runtime):
         kwargs: dict[str, Any],
         keep: object,
     ) -> NoReturn:
-        """Refuse to serve an object: other actors are refused with their classes."""
+        """Refuse to serve an object. Other actors already fail when their class is exported."""
         _refuse(f"{details['class']} would be an actor")
-
-    sends_data_only = True
-    call_actor = Runtime.call_with_data
 
     def call_packed(
         self, route: ActorRoute, method: str | bytes, returns: int, data: bytes, **rest: Any
     ) -> int:
-        """Call an actor with data: in the message, since its node takes no objects of ours."""
+        """Send the data inline, because the cluster accepts no objects from a gateway."""
         check_size(data)
         return self._send_call(route, method, returns, data, leaves=False, **rest)
 
-    def request(self, kind: int, *fields: Any) -> Any:
-        """Ask the node, unless it is for a change."""
-        if kind == messages.KV and fields[0] not in _KV_READS:
-            _refuse(f"kv.{fields[0]}() would change the cluster's table")
-        if kind == messages.KILL_ACTOR:
-            _refuse("zray.kill() would end an actor")
-        return super().request(kind, *fields)
+
+class GatewayRuntime(Runtime):
+    """A driver that may call actors and may not send code."""
+
+    rpc_type = _ReadOnlyRpc
+    functions_type = _NoFunctions
+    actors_type = _DataOnlyActors
 
 
 def _refuse(what: str) -> NoReturn:

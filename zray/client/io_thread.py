@@ -1,8 +1,8 @@
-"""The background thread of a client: what has to happen while nobody calls.
+"""The background I/O thread of a client.
 
-What    Does what is due (periodic.py), and reads the inbox while something needs it and nobody
-        waits.
-Never   runs user code. Dies alone: what it can't survive ends the session, and a worker's process.
+It reads the control channel and runs periodic.py. It reads the transport only while the session
+must serve others and no user thread is reading. It never runs user code. If it fails, the session
+ends, and so does a worker's process.
 """
 
 from __future__ import annotations
@@ -10,110 +10,129 @@ from __future__ import annotations
 import select
 import threading
 import time
+from typing import TYPE_CHECKING
 
-from zray.client.periodic import Duties, _Client
 from zray.protocol.limits import UNREAD_S
 
-_WAY_S = 0.001
-_READ_MAX = 64
-_MORE_S = 0.005
-"""After results that nobody waited for: who sends large ones has waited for room. Where it has not
-sent more by then, it is looked again after twice the time, and so on."""
+if TYPE_CHECKING:
+    from zray.client.connection import Connection
+    from zray.client.hooks import Hooks
+    from zray.client.periodic import Periodic
+    from zray.client.receiver import Receiver
+    from zray.client.timers import Timers
+
+_HANDOVER_S = 0.001
+"""The time that a woken user thread gets to become the reader."""
+_MESSAGES_PER_READ = 64
+_DRAIN_PAUSE_MIN_S = 0.005
+"""The pause after results have arrived that no thread waits for. A worker with large results may
+be blocked by backpressure and send more at once. The pause doubles while nothing arrives."""
 
 
-class Background(Duties):
-    """The thread, where there is no other loop.
+class IoThread(threading.Thread):
+    """A program that embeds zray never starts this thread; its own loop does the work."""
 
-    Args:
-        client: whose it is.
-    """
+    def __init__(
+        self,
+        connection: Connection,
+        timers: Timers,
+        receiver: Receiver,
+        *,
+        periodic: Periodic,
+        hooks: Hooks,
+    ) -> None:
+        super().__init__(name="zray-io", daemon=True)
+        self._connection = connection
+        self._timers = timers
+        self._receiver = receiver
+        self._periodic = periodic
+        self._hooks = hooks
+        self._drain_at: float | None = None
+        self._drain_pause_s = UNREAD_S
+        self._handed_over = False
+        self._reads_seen = 0
 
-    def __init__(self, client: _Client) -> None:
-        super().__init__(client)
-        self.thread = threading.Thread(target=self._run, name="zray-io", daemon=True)
-        self.serves = False
-        """Whether it reads the inbox."""
-        self._look_at: float | None = None
-        self._pause_s = UNREAD_S
-        """Between the last look and the next."""
-        self._made_way = False
-        """A thread that waits was woken to read: it needs a moment to begin."""
-        self._reads = 0
-        """Of the client, when it was last looked at them."""
-
-    def _run(self) -> None:
-        client = self.client
+    def run(self) -> None:
+        """Poll until the connection is closed."""
+        connection = self._connection
         try:
             poller = select.poll()
-            poller.register(client.lifeline.fileno(), select.POLLIN)
-            poller.register(client.wake.fileno(), select.POLLIN)
-            client.lifeline.socket.setblocking(False)
-            while not client.closed:
-                self._turn(poller)
+            poller.register(connection.control.fileno(), select.POLLIN)
+            poller.register(connection.wakeup.fileno(), select.POLLIN)
+            connection.control.socket.setblocking(False)
+            while not connection.closed:
+                self._iterate(poller)
         except BaseException as error:
-            if not client.closed:
-                client.thread_failed(error)
+            if not connection.closed:
+                connection.io_thread_failed(error)
 
-    def _turn(self, poller: select.poll) -> None:
-        client = self.client
-        look = self._look_left() == 0
-        if look:
-            self._look_at = None
-        needed = any(client.session.served) or client.inbox.stuck or client.was_cut_off
-        made_way, self._made_way = self._made_way, False
-        # Said before it is so: who finds the lock taken, and this not, need not wake us.
-        may_serve = not made_way and not client.turns.waiting and client.inbox_loop is None
-        self.serves = may_serve and bool(needed or look)
-        self.serves = serve = self.serves and client.io_lock.acquire(False)
+    def _iterate(self, poller: select.poll) -> None:
+        connection, receiver = self._connection, self._receiver
+        drains = self._drain_in_s() == 0
+        if drains:
+            self._drain_at = None
+        must_read = (
+            any(connection.session.served)
+            or connection.transport.stuck
+            or connection.was_interrupted
+        )
+        handed_over, self._handed_over = self._handed_over, False
+        may_read = not (handed_over or connection.followers.waiting or self._hooks.reader_loop)
+        # The flag is set before the lock is taken. A thread that finds the lock taken and the flag
+        # clear therefore need not wake this one.
+        receiver.io_thread_reads = may_read and bool(must_read or drains)
+        reads = receiver.io_thread_reads and connection.read_lock.acquire(False)
+        receiver.io_thread_reads = reads
         try:
-            left_s = _WAY_S if made_way else 0 if look else self._look_left()
-            self._once(poller, serve, left_s)
+            drain_in_s = _HANDOVER_S if handed_over else 0 if drains else self._drain_in_s()
+            self._poll(poller, reads, drain_in_s)
         finally:
-            if serve:
-                self.serves = False
-                client.io_lock.release()
-                self._made_way = client.turns.pass_on()
+            if reads:
+                receiver.io_thread_reads = False
+                connection.read_lock.release()
+                self._handed_over = connection.followers.pass_on()
 
-    def _look_left(self) -> float | None:
-        """Return the time until results that nobody waits for are taken in; None: there are none.
+    def _drain_in_s(self) -> float | None:
+        """Return when to read the results that no thread waits for; None if none are expected.
 
-        Else whoever makes them would have to keep them, and to stop when they are too many.
+        Workers would otherwise have to buffer those results, and would stop when they are many.
         """
-        if not self.client.session.expects_results:
-            self._look_at = None
+        if not self._connection.session.expects_results:
+            self._drain_at = None
             return None
         now = time.monotonic()
-        if self._look_at is None:
-            self._look_at = now + UNREAD_S
-        left = self._look_at - now
-        if left <= 0 and self._reads != self.client.reads:
-            # Whoever waits reads what comes: a look in between would only be in the way.
-            self._reads = self.client.reads
-            self._look_at, left = now + UNREAD_S, UNREAD_S
-        return max(0.0, left)
+        if self._drain_at is None:
+            self._drain_at = now + UNREAD_S
+        left_s = self._drain_at - now
+        if left_s <= 0 and self._reads_seen != self._receiver.reads:
+            # User threads are reading, and a read from here would only delay them.
+            self._reads_seen = self._receiver.reads
+            self._drain_at, left_s = now + UNREAD_S, UNREAD_S
+        return max(0.0, left_s)
 
-    def _once(self, poller: select.poll, serve: bool, look_left_s: float | None) -> None:
-        client = self.client
-        timeout = self.left_ms(look_left_s)
-        if serve:
-            poller.register(client.inbox.descriptor, select.POLLIN)
-            if client.inbox.has_message() or client.was_cut_off:
-                client.was_cut_off = False
+    def _poll(self, poller: select.poll, reads: bool, drain_in_s: float | None) -> None:
+        connection, transport = self._connection, self._connection.transport
+        timeout = self._timers.sleep_ms(drain_in_s)
+        if reads:
+            poller.register(transport.descriptor, select.POLLIN)
+            if transport.has_message() or connection.was_interrupted:
+                connection.was_interrupted = False
                 timeout = 0
         try:
             events = dict(poller.poll(timeout))
         finally:
-            if serve:
-                poller.unregister(client.inbox.descriptor)
-        if client.wake.fileno() in events:
-            client.wake.clear()
-        if client.lifeline.fileno() in events:
-            self.read_lifeline()
-        if serve:
-            if not client.read_all(_READ_MAX):
-                self._look_at = 0.0  # There may be more.
-            elif look_left_s == 0:
-                came = client.inbox.descriptor in events
-                self._pause_s = _MORE_S if came else min(2 * self._pause_s, UNREAD_S)
-                self._look_at = time.monotonic() + self._pause_s
-        self.duties()
+            if reads:
+                poller.unregister(transport.descriptor)
+        if connection.wakeup.fileno() in events:
+            connection.wakeup.clear()
+        if connection.control.fileno() in events:
+            self._receiver.read_control()
+        if reads:
+            if not self._receiver.read_locked(_MESSAGES_PER_READ):
+                self._drain_at = 0.0  # More may be waiting.
+            elif drain_in_s == 0:
+                longer_s = min(2 * self._drain_pause_s, UNREAD_S)
+                received = transport.descriptor in events
+                self._drain_pause_s = _DRAIN_PAUSE_MIN_S if received else longer_s
+                self._drain_at = time.monotonic() + self._drain_pause_s
+        self._periodic.run()

@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
+from zray.client.sender import Sender
+from zray.client.timers import Timers
 from zray.protocol import messages
 from zray.protocol.arguments import references_in_batch
 from zray.protocol.ids import object_id
@@ -32,13 +34,6 @@ if TYPE_CHECKING:
 
 _REFS_MAX = ORIGINS_NOTE_BYTES_MAX // 32
 """Refs, or numbers of submitted tasks, that one note names."""
-
-
-class _Client(Protocol):
-    """What is used of the client."""
-
-    def due_in(self, seconds: float) -> None: ...
-    def call(self, kind: int, *fields: Any) -> None: ...
 
 
 class _Run:
@@ -68,13 +63,11 @@ class Origins:
     A note is (number, what was called, refs) or (id of a run, numbers of what it has submitted, a
     map by the negative of its batch). What was called is a function, by the number of its class,
     an actor's class, by its name, or (actor, method).
-
-    Args:
-        client: the process's, whose on_due calls send().
     """
 
-    def __init__(self, client: _Client) -> None:
-        self._client = client
+    def __init__(self, sender: Sender, timers: Timers) -> None:
+        self._sender = sender
+        self._timers = timers
         self._notes: list[tuple[Any, ...]] = []
         self._runs: list[_Run] = []
         self._reminded = False
@@ -124,7 +117,7 @@ class Origins:
         # Behind what was added: send() clears it before it looks.
         if not self._reminded:
             self._reminded = True
-            self._client.due_in(EVENTS_LINGER_S)
+            self._timers.report_in(EVENTS_LINGER_S)
 
     def send(self) -> None:
         """Send what has gathered (any thread)."""
@@ -143,7 +136,7 @@ class Origins:
             dropped, self._dropped = self._dropped, 0
             for at in range(0, len(notes), ORIGINS_BATCH_MAX):
                 batch = notes[at : at + ORIGINS_BATCH_MAX]
-                self._client.call(messages.ORIGINS, packb(batch), dropped)
+                self._sender.notify(messages.ORIGINS, packb(batch), dropped)
                 dropped = 0
             if dropped:
-                self._client.call(messages.ORIGINS, packb([]), dropped)
+                self._sender.notify(messages.ORIGINS, packb([]), dropped)

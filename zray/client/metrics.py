@@ -11,8 +11,9 @@ import math
 import threading
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
 
+from zray.client.sender import Sender
+from zray.client.timers import Timers
 from zray.protocol import messages
 from zray.protocol.limits import EVENTS_LINGER_S, METRIC_ROWS_MAX, METRIC_TEXT_MAX
 from zray.protocol.metrics import COUNTER, GAUGE, HISTOGRAM
@@ -21,23 +22,12 @@ Key = tuple[int, str, str, tuple[tuple[str, str], ...], tuple[float, ...]]
 """(kind, name, description, tags, boundaries)."""
 
 
-class _Client(Protocol):
-    """What is used of the process's connection."""
-
-    def due_in(self, seconds: float) -> None: ...
-
-    def call(self, kind: int, *fields: Any) -> None: ...
-
-
 class Metrics:
-    """The figures of one process. Any thread changes them.
+    """The figures of one process. Any thread changes them."""
 
-    Args:
-        client: the process's, whose on_due calls send().
-    """
-
-    def __init__(self, client: _Client) -> None:
-        self._client = client
+    def __init__(self, sender: Sender, timers: Timers) -> None:
+        self._sender = sender
+        self._timers = timers
         # The collector or a signal may come in the middle, and run code that counts something too.
         self._lock = threading.RLock()
         self._changed: dict[Key, list[float]] = {}
@@ -71,7 +61,7 @@ class Metrics:
 
     def _of(self, key: Key, count: int) -> list[float]:
         if not self._changed:
-            self._client.due_in(EVENTS_LINGER_S)
+            self._timers.report_in(EVENTS_LINGER_S)
         return self._changed.setdefault(key, [0.0] * count)
 
     def send(self) -> None:
@@ -86,7 +76,7 @@ class Metrics:
             for (kind, name, text, tags, boundaries), values in changed.items()
         ]
         for at in range(0, len(rows), METRIC_ROWS_MAX):
-            self._client.call(messages.METRICS, rows[at : at + METRIC_ROWS_MAX])
+            self._sender.notify(messages.METRICS, rows[at : at + METRIC_ROWS_MAX])
 
 
 def _fitted(text: str) -> str:

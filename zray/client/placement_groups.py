@@ -23,7 +23,7 @@ _known: dict[bytes, list[dict[str, int]]] = {}
 
 def where_of(options: TaskOptions | ActorOptions, runtime: Runtime) -> list[Any] | None:
     """Return which node something goes to, as messages say it: in its caller's group by default."""
-    group = runtime.captured_group
+    group = runtime.job.captured_group
     where = options.where
     if group is None or options.names_strategy:
         return where
@@ -35,7 +35,7 @@ def bundles_of(runtime: Runtime, group: bytes) -> list[dict[str, int]]:
     """Return the bundles of a group in units by resource, [] where it is gone."""
     found = _known.get(group)
     if found is None:
-        rows = runtime.request(messages.GROUP, "rows", [group])
+        rows = runtime.rpc.request(messages.GROUP, "rows", [group])
         if not rows:
             return []
         found = _known[group] = [bundle["resources"] for bundle in rows[0]["bundles"]]
@@ -53,9 +53,11 @@ def check_request(
     actor: bool = False,
 ) -> None:
     """Raise where nothing could ever meet this request: no node, or no bundle of its group."""
-    group = where[4] if where is not None and len(where) > 4 else None
+    group = None
+    if where is not None:
+        _strategy, _node, _soft, _selector, group, *_ = (*where, None)
     if group is None:
-        runtime.check_resources(request, name, actor=actor)
+        runtime.tasks.check_resources(request, name, actor=actor)
         return
     identity, index, _captures = group
     bundles = bundles_of(runtime, identity)

@@ -32,13 +32,13 @@ def variables_of(
     Raises RuntimeEnvSetupError where a folder or module can't be sent.
     """
     if not given:
-        variables = dict(runtime.env_vars)
+        variables = dict(runtime.job.env_vars)
     elif given.keys() == {"env_vars"}:
-        variables = {**runtime.env_vars, **given["env_vars"]}
+        variables = {**runtime.job.env_vars, **given["env_vars"]}
     else:
         from zray.client.runtime_env_upload import send
 
-        variables = merged(runtime.env_vars, send(runtime, given))
+        variables = merged(runtime.job.env_vars, send(runtime, given))
     # Once CUDA has looked, in a task without a GPU, its process sees none: workers are not shared.
     variables.pop(GPU_VARIABLE, None)
     if gpus:

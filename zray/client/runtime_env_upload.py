@@ -80,7 +80,7 @@ def _send_hook(runtime: Runtime, hook: Any) -> str:
         raise _refused(f"{HOOK} can't be sent to workers: {error}") from error
     if refs:
         raise _refused(f"{HOOK} has refs in it, which may be gone when a worker begins: get() them")
-    runtime.put_code(identity, data)
+    runtime.functions.put(identity, data)
     return identity.hex()
 
 
@@ -135,14 +135,14 @@ def _send_contents(
 ) -> str:
     """Send the files of a path once. With ``is_archive`` the path is a zip file, sent as it is."""
     key = (whole, hash((is_archive, *contents)))
-    known = runtime.sent_files.get(key)
+    known = runtime.job.uploads.get(key)
     if known is None:
         with tempfile.TemporaryFile() if not is_archive else open(whole, "rb") as file:
             if is_archive:
                 archives.check(file, whole)
             else:
                 _pack(contents, file)
-            known = runtime.sent_files[key] = _put(runtime, file)
+            known = runtime.job.uploads[key] = _put(runtime, file)
     return known[0]
 
 
@@ -163,7 +163,7 @@ def _put(runtime: Runtime, file: IO[bytes]) -> tuple[str, list[ObjectRef[Any]]]:
 
     data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     digest = hashlib.blake2b(data, digest_size=_HASH_BYTES).hexdigest()
-    for name, refs in runtime.sent_files.values():
+    for name, refs in runtime.job.uploads.values():
         if files_at(name)[0] == digest:
             return name, refs
     parts = (
@@ -185,11 +185,11 @@ def read(runtime: Runtime, name: str) -> Iterator[Any]:
     place = files_at(name)[1]
     if not place.startswith(_IN_GCS):
         for identity in place.split(","):
-            yield runtime.get_one(restore(bytes.fromhex(identity)), None)
+            yield runtime.getter.get_one(restore(bytes.fromhex(identity)), None)
         return
-    names = runtime.fetch_code(bytes.fromhex(place.removeprefix(_IN_GCS)))
+    names = runtime.functions.fetch(bytes.fromhex(place.removeprefix(_IN_GCS)))
     for at in range(0, len(names), _HASH_BYTES):
-        yield runtime.fetch_code(names[at : at + _HASH_BYTES])
+        yield runtime.functions.fetch(names[at : at + _HASH_BYTES])
 
 
 def _kept(runtime: Runtime, name: str) -> str:
@@ -207,7 +207,7 @@ def _kept(runtime: Runtime, name: str) -> str:
 
 def _put_code(runtime: Runtime, data: bytes) -> bytes:
     identity = hashlib.blake2b(data, digest_size=_HASH_BYTES).digest()
-    runtime.put_code(identity, data)
+    runtime.functions.put(identity, data)
     return identity
 
 

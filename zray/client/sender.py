@@ -1,81 +1,164 @@
-"""What a client sends: calls to its node, and messages to whomever they are for.
+"""Writes the session's outbox to the sockets, and decides when to flush.
 
-Sender writes what the session has queued, calls before messages, and decides when to flush.
+RPCs to the node go before messages to other processes, so the node knows an object before any
+process is told of it. Each item leaves its queue in the same atomic step that sends it, so an
+interrupt neither loses nor repeats it.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sized
 from functools import partial
+from typing import TYPE_CHECKING, Any
 
-from zray.client.inbox_loop import InboxLoop
-from zray.client.io_thread import Background
-from zray.client.rpc import Questions
 from zray.interrupts.atomic import called, run_all
-from zray.interrupts.locks import OwnLock, StateLock
-from zray.net.direct_transport import Edges
-from zray.net.rpc_stream import Calls
-from zray.net.wakeup_fd import Wake
 from zray.protocol import frames, messages, relay
-from zray.session.routes import ActorRoute
-from zray.session.session import Session
+
+if TYPE_CHECKING:
+    from zray.client.connection import Connection
+    from zray.client.hooks import Hooks
+    from zray.client.requests import RequestQueue
+    from zray.client.timers import Timers
+    from zray.client.unhandled_errors import UnheardErrors
+    from zray.session.batches import TaskBatch
+    from zray.session.generators import Stream
+    from zray.session.routes import ActorRoute
 
 
 class Sender:
-    """The half of a Client that sends. The client opens the ways."""
+    """The sending side of one client. Any thread may flush."""
 
-    process: bytes
-    session: Session
-    calls: Calls
-    inbox: Edges
-    peers: Edges
-    wake: Wake
-    background: Background
-    inbox_loop: InboxLoop | None
-    questions: Questions
-    node_lost: Callable[[str], None]
-
-    def __init__(self) -> None:
-        self.lock = StateLock()
-        """Of the session, whoever reads or changes it."""
-        self.send_lock = OwnLock()
-        self.io_lock = OwnLock()
-        """Of the inbox: held by the thread that reads it."""
-        self.before_flush: Callable[[], None] | None = None
-        """In a worker: turns finished work into messages, while the session is locked."""
-        self.waits_for_each = False
-        """A thread has waited for one outcome: it will, it seems, wait for what it submits next."""
+    def __init__(
+        self,
+        connection: Connection,
+        timers: Timers,
+        requests: RequestQueue,
+        *,
+        hooks: Hooks,
+        error_log: UnheardErrors,
+    ) -> None:
+        self._connection = connection
+        self._session = session = connection.session
+        self._timers = timers
+        self._requests = requests
+        self._hooks = hooks
+        self._error_log = error_log
+        self._unhandled = session.references.unheard.left
+        self.is_synchronous = False
+        """A thread has waited for a single result, so it will probably wait for the next too."""
         self.forwarded: list[bytes] = []
-        """FORWARDs for processes of other nodes, of the flush that is under way."""
+        """The FORWARD messages of the current flush, for processes on other nodes."""
+        # Finalizers append to these two, because they must not take a lock.
+        self.dropped_generators: deque[Stream] = deque()
+        self.dropped_maps: deque[tuple[list[TaskBatch], frozenset[int]]] = deque()
+        self.unsent: tuple[Sized, ...] = (
+            *session.gathered,
+            self.forwarded,
+            connection.rpc_stream.unsent,
+            self.dropped_maps,
+            self.dropped_generators,
+            self._unhandled,
+        )
+        """If all of these are empty, flush() has nothing to do in a driver."""
+        connection.transport.forward = self._forward
+
+    def notify(self, kind: int, *fields: Any) -> None:
+        """Send a one-way message to the node, after everything that is already queued."""
+        with self._connection.lock:
+            self._session.outbox.call(kind, *fields)
+        self.flush()
 
     def flush(self) -> None:
-        """Send all that has gathered, calls before messages.
+        """Send everything that is queued."""
+        if self.dropped_maps or self.dropped_generators:
+            self._close_dropped()
+        self._send_outbox()
+        if self._unhandled:
+            self.log_unhandled_errors()
 
-        Each leaves its list in the step in which it is sent, so that it is sent once although an
-        exception may end us anywhere.
-        """
-        send_lock = self.send_lock
+    def flush_submissions(self) -> None:
+        """Flush if tasks or calls are queued. Released references alone can wait."""
+        session = self._session
+        if (session.tasks.open or session.has_unsent) and not self._connection.closed:
+            self.flush()
+
+    def flush_soon(self) -> None:
+        """Leave the flush to the timer, so that a loop of submissions shares its messages."""
+        self._timers.arm()
+
+    def submitted(self) -> None:
+        """Send a new submission at once, or arm the flush timer so that others can join it."""
+        session, timers = self._session, self._timers
+        tasks = session.tasks
+        if self.is_synchronous and (tasks.leases.held or not tasks.batches):
+            self.is_synchronous = False
+            self.flush()
+        elif session.outbox.messages:  # A batch is full.
+            self.flush()
+            timers.sent_full_batch = True
+        elif not timers.armed:
+            if timers.was_quiet():
+                self.flush()
+            else:
+                timers.arm()
+
+    def call_submitted(self, route: ActorRoute) -> None:
+        """Do as submitted() does for an actor call, with the batch size of that actor."""
+        if route.process is None:
+            self.submitted()
+        elif len(route.outgoing) >= route.together:
+            route.streams_on()
+            self.flush()
+        elif len(route.pending) > 1:
+            if self.is_synchronous or self._session.outbox.messages or not self._timers.armed:
+                self.submitted()
+        else:
+            route.together = route.together_min
+            self.submitted()
+
+    def reconcile_if_due(self) -> None:
+        """Ask the node which tasks it still has, shortly after a worker has died."""
+        due = self._timers.reconcile_at  # Another thread may clear it at any moment.
+        if due is not None and time.monotonic() >= due:
+            self._timers.reconcile_at = None
+            with self._connection.lock:
+                self._session.reconcile()
+            self.flush()
+
+    def log_unhandled_errors(self) -> None:
+        """Print the errors whose last reference was dropped before any get()."""
+        references = self._session.references
+        with self._connection.lock:
+            unhandled = [
+                (references.id_of(key).hex(), error, was_raised)
+                for key, error, was_raised in references.unheard.take()
+            ]
+        self._error_log.tell(unhandled, time.monotonic())
+
+    def _send_outbox(self) -> None:
+        connection, session, timers = self._connection, self._session, self._timers
+        send_lock, lock = connection.send_lock, connection.lock
         if send_lock._is_owned():
-            self.background.arm()  # A finalizer or handler has come while this thread sends.
+            timers.arm()  # A finalizer or signal handler has interrupted this thread's flush.
             return
-        session, lock = self.session, self.lock
         outbox, references = session.outbox, session.references
-        # As "with" does, for less: this is in the way of each call.
+        # acquire() is cheaper than `with`, and every call comes through here.
         if not send_lock.acquire(False):
-            if self.inbox.is_mine:
-                # The same while this thread reads: who sends may wait for what it has locked.
-                self.background.arm()
+            if connection.transport.is_mine:
+                # It has interrupted a read, whose lock the other sender may be waiting for.
+                timers.arm()
                 return
             send_lock.acquire()
         began = time.monotonic()
         try:
             lock.acquire()
             try:
-                if self.before_flush is not None:
-                    self.before_flush()
+                if self._hooks.before_flush is not None:
+                    self._hooks.before_flush()
                 session.gather()
-                # What others add while we send may refer to calls that we have not sent.
+                # Messages that other threads add from now on may depend on RPCs that are unsent.
                 calls, connections = len(outbox.calls), len(outbox.connections)
                 queued = outbox.messages
                 count = len(queued)
@@ -85,43 +168,50 @@ class Sender:
             finally:
                 lock.release()
             if session.needs_tick:
-                self.background.obeyed()
-            if calls or connections or self.calls.unsent or self.questions.ahead:
+                timers.session_changed()
+            if calls or connections or connection.rpc_stream.unsent or self._requests.prefetches:
                 self._send_calls(calls, connections)
             elif not (count or self.forwarded or references.garbage or references.voided):
                 return
             for _ in range(count):
                 peer, header, payloads = queued[0]
                 if self.forwarded and peer == session.node:
-                    # Results leave before the node hears that their tasks have ended: it would say
-                    # that it has no such task, and who submitted it would have it run once more.
+                    # Results must leave before the node learns that their tasks have finished.
+                    # It would otherwise deny knowing the task, and the submitter would retry it.
                     self.send_forwarded()
-                self.peers.send(peer, header, payloads, queued.pop)
+                connection.transport.send(peer, header, payloads, queued.pop)
             if self.forwarded:
                 self.send_forwarded()
             if references.garbage or references.voided:
-                self._settle_dropped()
+                self._release_dropped()
         finally:
             send_lock.release()
-        background = self.background
-        background.last_flush, background.quiet_since = began, time.monotonic()
-        background.is_stream = False
-        # Whoever reads looks at what is served when it ends: only where nobody does is it news.
-        if (self.inbox_loop is None and any(session.served) and not self.io_lock.locked()) or (
-            background.sleeps_forever
-            and (session.references.holds_at_node or session.expects_results)
-        ):
-            background.sleeps_forever = False
-            self.wake.set()
+        timers.flush_began, timers.flush_ended = began, time.monotonic()
+        timers.sent_full_batch = False
+        # A reader checks `served` when it leaves, so the I/O thread is woken only if none reads.
+        if (
+            self._hooks.reader_loop is None
+            and any(session.served)
+            and not connection.read_lock.locked()
+        ) or (timers.sleeps_forever and (references.holds_at_node or session.expects_results)):
+            timers.sleeps_forever = False
+            connection.wakeup.set()
 
-    def _settle_dropped(self) -> None:
-        """Give up what was dropped, behind all that somebody may wait for."""
-        outbox = self.session.outbox
-        lock = self.lock
+    def _close_dropped(self) -> None:
+        with self._connection.lock:
+            while self.dropped_maps:
+                batches, with_refs = self.dropped_maps.popleft()
+                self._session.tasks.abandon(batches, with_refs)
+            while self.dropped_generators:
+                self._session.streams.close(self.dropped_generators.popleft())
+
+    def _release_dropped(self) -> None:
+        """Release dropped references. This comes last because no process is waiting for it."""
+        lock = self._connection.lock
         lock.acquire()
         try:
-            self.session.references.collect()
-            calls = len(outbox.calls)
+            self._session.references.collect()
+            calls = len(self._session.outbox.calls)
         except BaseException:
             lock.mend()
             raise
@@ -131,66 +221,35 @@ class Sender:
             self._send_calls(calls, 0)
 
     def _send_calls(self, calls: int, connections: int) -> None:
-        outbox = self.session.outbox
+        outbox, connection = self._session.outbox, self._connection
         for _ in range(connections):
             peer, endpoint = outbox.connections[0]
             if endpoint is None:
-                self.peers.drop(peer)
+                connection.transport.drop(peer)
             else:
-                self.peers.connect(peer, endpoint)
+                connection.transport.connect(peer, endpoint)
             del outbox.connections[0]
         queued = outbox.calls
-        leaving, forget = queued[:calls], partial(queued.__delitem__, slice(0, calls))
-        if self.questions.ahead:
-            ahead, steps = self.questions.leaving_ahead()
-            leaving += ahead
-            forget = partial(run_all, map(called, (forget, *steps)))
+        outgoing, dequeue = queued[:calls], partial(queued.__delitem__, slice(0, calls))
+        if self._requests.prefetches:
+            prefetches, steps = self._requests.take_prefetches()
+            outgoing += prefetches
+            dequeue = partial(run_all, map(called, (dequeue, *steps)))
         try:
-            self.calls.send(leaving, forget)
+            connection.rpc_stream.send(outgoing, dequeue)
         except OSError as error:
-            self.node_lost(f"its socket is closed ({error})")
+            connection.node_lost(f"its socket is closed ({error})")
 
     def _forward(self, peer: bytes, parts: list[bytes], then: Callable[[int], object]) -> bool:
-        """Called in flush(), which sends at its end what has gathered: the node wakes once."""
-        envelopes_ = relay.seal(peer, self.process, parts)
-        sealed = [frames.pack(messages.FORWARD, envelope) for envelope in envelopes_]
-        run_all(map(called, (self.forwarded.extend, then), (sealed, 0)))
+        """Queue a message for a remote process until the flush ends, so the node wakes once."""
+        envelopes = relay.seal(peer, self._connection.process, parts)
+        packed = [frames.pack(messages.FORWARD, envelope) for envelope in envelopes]
+        run_all(map(called, (self.forwarded.extend, then), (packed, 0)))
         return True
 
     def send_forwarded(self) -> None:
-        """Send what peers of other nodes were said. The caller holds the lock for sending."""
-        gathered = self.forwarded
+        """Send the messages for remote processes. The caller holds the send lock."""
         try:
-            self.calls.send(gathered, gathered.clear)
+            self._connection.rpc_stream.send(self.forwarded, self.forwarded.clear)
         except OSError as error:
-            self.node_lost(f"its socket is closed ({error})")
-
-    def submitted(self) -> None:
-        """Something was added: send it now, or let it wait a moment for company."""
-        session = self.session
-        tasks = session.tasks
-        if self.waits_for_each and (tasks.leases.held or not tasks.batches):
-            self.waits_for_each = False
-            self.flush()
-        elif session.outbox.messages:  # A batch is full: more of them are to come, it seems.
-            self.flush()
-            self.background.is_stream = True
-        elif not self.background.armed:
-            if self.background.was_quiet():
-                self.flush()
-            else:
-                self.background.arm()
-
-    def call_submitted(self, route: ActorRoute) -> None:
-        """Send an actor's calls when they are many, after silence, or when no others follow."""
-        if route.process is None:
-            self.submitted()
-        elif len(route.outgoing) >= route.together:
-            route.streams_on()
-            self.flush()
-        elif len(route.pending) > 1:
-            if self.waits_for_each or self.session.outbox.messages or not self.background.armed:
-                self.submitted()
-        else:
-            route.together = route.together_min
-            self.submitted()
+            self._connection.node_lost(f"its socket is closed ({error})")

@@ -9,13 +9,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from zray import errors
 from zray.client.buffer_pool import Extents
-from zray.client.rpc import Questions
+from zray.client.rpc import RpcClient
 from zray.interrupts.atomic import at_once
-from zray.interrupts.locks import StateLock, whole
+from zray.interrupts.locks import whole
 from zray.net.fds import leave_to_parent
 from zray.protocol import messages, outcome
 from zray.protocol.ids import ObjectId, ProcessId, node_of
@@ -25,8 +25,10 @@ from zray.serialization import blob
 from zray.serialization.exceptions import decode_exception
 
 if TYPE_CHECKING:
+    from zray.client.connection import Connection
+    from zray.client.object_waiter import ObjectWaiter
+    from zray.client.sender import Sender
     from zray.session.reference_counter import Key
-    from zray.session.session import Session
     from zray.store.segment import Segment
     from zray.store.views import KeptView
 
@@ -36,45 +38,34 @@ _stored_location = lru_cache(maxsize=1024)(outcome.stored_location)
 """An object is read more than once, or its extent soon is another's of the same size."""
 
 
-class _Client(Protocol):
-    """What objects use of their client."""
-
-    process: bytes
-    node: bytes
-    session: Session
-    lock: StateLock
-    questions: Questions
-
-    def flush(self) -> None: ...
-    def put_right(self) -> None: ...
-
-
 class Objects:
     """The values that this process made or reads."""
 
     def __init__(
         self,
-        client: _Client,
+        connection: Connection,
         descriptors: tuple[int, int],
-        capacity_bytes: int,
-        disk_path: str = "",
+        *,
+        sender: Sender,
+        rpc: RpcClient,
+        waiter: ObjectWaiter,
     ) -> None:
-        self.client = client
-        self._disk_path = disk_path
-        self.capacity_bytes = capacity_bytes
+        self._connection = connection
+        self._sender = sender
+        self._waiter = waiter
+        self._disk_path: str = connection.welcome["disk_extents"]
+        self.capacity_bytes: int = connection.welcome["capacity"]
         self._descriptors = descriptors
         self._segment: Segment | None = None
         self._segment_lock = threading.Lock()
-        self.extents = Extents(client, capacity_bytes)
+        self.extents = Extents(connection, sender, rpc)
         self.own: dict[int, tuple[int, int]] = {}
         """The extents of private objects, by their numbers: where each begins, and its bytes."""
-        self.await_key: Callable[[Key], None] = _nobody_waits
-        """Set by the runtime: wait until the node has said where an object lies."""
         self.before_result: Callable[[ObjectId], None] | None = None
         """In a worker: called with a result that the node is about to hear of."""
         self.kept_views: dict[Key, KeptView] = {}
         """Open for the next value_again(). Whoever pops one has it for itself."""
-        references = client.session.references
+        references = connection.session.references
         references.free_private = self._free_private
         references.register_private = self._register_private
 
@@ -101,11 +92,11 @@ class Objects:
             refer: makes the reference of a number. It is made before there is anything to keep:
                 whoever is cut off has one that is dropped.
         """
-        client = self.client
-        session = client.session
+        connection = self._connection
+        session = connection.session
         encoded = blob.encode(value)
         if encoded.refs:
-            with client.lock:
+            with connection.lock:
                 for ref in encoded.refs:
                     session.references.share(ref.key)
         found, extent = b"", (0, 0)
@@ -113,7 +104,7 @@ class Objects:
             found = blob.to_bytes(encoded)
         else:
             extent = self.write(encoded)
-        with client.lock:
+        with connection.lock:
             number = session.tasks.take_numbers()
             made = refer(number)
             if found:
@@ -128,7 +119,7 @@ class Objects:
 
     def adopt(self, number: int, offset: int, extent_bytes: int, nbytes: int) -> None:
         """Name what write() wrote: a private object of this process from now on."""
-        self.client.session.results[number] = outcome.stored(offset, nbytes)
+        self._connection.session.results[number] = outcome.stored(offset, nbytes)
         at_once(
             partial(self.own.__setitem__, number, (offset, extent_bytes)),
             self.extents.named(offset),
@@ -176,9 +167,9 @@ class Objects:
             try:
                 self.segment.commit(offset, extent_bytes)
             except errors.ObjectStoreFullError:
-                with self.client.lock:
+                with self._connection.lock:
                     named = (self.extents.named(offset),)
-                    self.client.session.outbox.call(messages.FREE, [offset], then=named)
+                    self._connection.session.outbox.call(messages.FREE, [offset], then=named)
                 return None
         return offset, extent_bytes
 
@@ -188,7 +179,7 @@ class Objects:
         So it waits for nothing. Where no extent is idle the value stays, and the node is asked for
         some. All are of one size, whatever the value's: those of the last one serve the next.
         """
-        results = self.client.session.results
+        results = self._connection.session.results
         found = results[number]
         if len(found) > INLINE_BYTES_MAX:
             return  # An item of a map may be.
@@ -205,9 +196,9 @@ class Objects:
                 self.extents.named(extent[0]),
             )
 
-    def put_right(self) -> None:
+    def after_interrupt(self) -> None:
         """An exception leaves a call of ours."""
-        self.client.put_right()
+        self._connection.after_interrupt()
         self.extents.give_up()
 
     def write_result(
@@ -219,14 +210,14 @@ class Objects:
         can't overtake it.
         """
         offset, _extent_bytes = self.write(encoded)
-        client, named = self.client, (self.extents.named(offset),)
+        connection, named = self._connection, (self.extents.named(offset),)
         if self.before_result is not None:
             self.before_result(identity)
-        with client.lock:
-            client.session.outbox.call(
+        with connection.lock:
+            connection.session.outbox.call(
                 messages.REGISTER, identity, offset, encoded.nbytes, held, holder, then=named
             )
-        if node_of(holder) != client.node:
+        if node_of(holder) != connection.node:
             return outcome.ELSEWHERE_OUTCOME  # Its node will know where.
         return outcome.stored(offset, encoded.nbytes)
 
@@ -300,30 +291,30 @@ class Objects:
 
         Without a function it lies nowhere: its outcome is another one.
         """
-        client = self.client
-        results = client.session.results
+        connection = self._connection
+        results = connection.session.results
         while True:
-            with client.lock:
+            with connection.lock:
                 # Memory is short: the node may have asked for the extent since it was looked up.
                 # From view_opened() on it is not given away any more.
                 found = results.get(key, found)
                 if found[0] == _STORED:
-                    return found, client.session.references.view_opened(key)
+                    return found, connection.session.references.view_opened(key)
             if found[0] != outcome.ELSEWHERE:
                 return found, None
-            self.await_key(key)
+            self._waiter.await_keys([key], None)
 
     def error(self, key: Key, found: bytes) -> BaseException:
         """Return what an outcome that is an error raises."""
-        client = self.client
-        references = client.session.references
-        with client.lock:
+        connection = self._connection
+        references = connection.session.references
+        with connection.lock:
             references.unheard.asked(key, found)
         error = decode_exception(found[1:])
         if isinstance(error, errors.ObjectStoreFullError):
             # There was no room to bring it back from disk; it is still there, for the next get.
-            with client.lock:
-                results = client.session.results
+            with connection.lock:
+                results = connection.session.results
                 if references.is_shared(key) and results.get(key) is found:
                     results[key] = outcome.ELSEWHERE_OUTCOME
         return error
@@ -338,7 +329,7 @@ class Objects:
 
     def _register_private(self, number: int, held: list[ObjectId]) -> None:
         offset, _extent_bytes = self.own[number]
-        session = self.client.session
+        session = self._connection.session
         _offset, nbytes = outcome.stored_location(session.results[number])
         registered = partial(session.references.registered.add, number)
         session.outbox.call(
@@ -347,23 +338,23 @@ class Objects:
             offset,
             nbytes,
             held,
-            self.client.process,
+            self._connection.process,
             then=(partial(self.own.pop, number), registered),
         )
 
     def give_back(self) -> None:
         """Memory is short at the node: free idle extents, hand over private objects."""
-        client = self.client
+        connection = self._connection
         self.extents.hear_ahead()
-        with client.lock:
-            references = client.session.references
+        with connection.lock:
+            references = connection.session.references
             references.collect()
             self.extents.give_back()
             for number in list(self.own):
                 references.share(number)
             # An empty FREE tells the node that this process has nothing more to give.
-            client.session.outbox.call(messages.FREE, [])
-        client.flush()
+            connection.session.outbox.call(messages.FREE, [])
+        self._sender.flush()
 
     def forked(self) -> None:
         """In a forked child: arrays stay readable, and nothing but they keeps the node's memory."""
@@ -394,7 +385,3 @@ def _segment_class() -> type[Segment]:
             " limit (ulimit -n)"
         ) from error
     return Segment
-
-
-def _nobody_waits(_key: Key) -> None:
-    raise errors.InternalError("an object was read before the runtime could wait for it")

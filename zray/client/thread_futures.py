@@ -16,13 +16,15 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from zray import errors
+from zray.client.sender import Sender
 from zray.options.timeout import seconds
 
 if TYPE_CHECKING:
-    from zray.client.get import DrivingLoop, Gets, Ref
+    from zray.client.hooks import EmbeddingLoop
+    from zray.client.parts import Client, Ref
 
 T = TypeVar("T")
-_Work = Callable[[], "Gets | None"]
+_Work = Callable[[], "Client | None"]
 """Returns whose session something may have been submitted to by it."""
 _JOIN_S = 5.0
 
@@ -37,7 +39,7 @@ class RefFuture(concurrent.futures.Future[T]):
     """Of an error: until somebody looks at it, it counts as one that nobody asked for."""
     _awaited: Ref | None = None
     """Until it is settled. Closures in its place would be a third of what the collector visits."""
-    _unsent: Gets | None = None
+    _unsent: Client | None = None
     """Who is to send what is awaited, where that gathers."""
     _calls_back = False
 
@@ -64,11 +66,11 @@ class RefFuture(concurrent.futures.Future[T]):
     def settle(self, ref: Ref) -> None:
         """Take over what the ref has."""
         client = ref.client
-        client.goes_on()
+        client.waiter.goes_on()
         try:
-            value = client.get_one(ref, None)
+            value = client.getter.get_one(ref, None)
         except BaseException as error:
-            if client.not_heard(ref.key):
+            if client.getter.not_heard(ref.key):
                 self._unheard = ref
             # A future refuses StopIteration; whoever gets the ref itself sees it unchanged.
             self.set_exception(
@@ -80,13 +82,13 @@ class RefFuture(concurrent.futures.Future[T]):
     def _send_now(self) -> None:
         client, self._unsent = self._unsent, None
         if client is not None and not self.done():
-            client.send_unsent()
+            client.sender.flush_submissions()
 
     def _arrived(self) -> None:
         """Unpickling runs user code, which must not run in the background thread."""
         _thread.do(self._settle_awaited)
 
-    def _settle_awaited(self) -> Gets | None:
+    def _settle_awaited(self) -> Client | None:
         ref, self._awaited = self._awaited, None
         if ref is None:
             return None
@@ -96,7 +98,7 @@ class RefFuture(concurrent.futures.Future[T]):
     def _hear(self) -> None:
         ref, self._unheard = self._unheard, None
         if ref is not None and self.done():
-            ref.client.heard(ref.key)
+            ref.client.getter.heard(ref.key)
         else:
             self._unheard = ref
 
@@ -134,7 +136,7 @@ class LoopFuture(RefFuture[T]):
             return timeout
         ref, left_s = self._ref, seconds(timeout, may_be_over=True)
         try:
-            ref.client.await_keys([ref.key], left_s)
+            ref.client.waiter.await_keys([ref.key], left_s)
         except errors.GetTimeoutError:
             return 0.0
         except (errors.LoopWaitError, errors.DeadlockError):
@@ -148,35 +150,30 @@ class LoopFuture(RefFuture[T]):
 
 def future_of(ref: Ref) -> RefFuture[Any]:
     """Return a future that gets the value or error of a ref."""
-    loop = ref.client.loop
+    loop = ref.client.hooks.embedding_loop
     if loop is not None:
         return _future_in_turns(ref, loop)
     future: RefFuture[Any] = RefFuture()
     future.set_running_or_notify_cancel()
     future._awaited = ref
-    if ref.client.when_ready(ref.key, future._arrived, send_soon=_send_soon):
+    if ref.client.waiter.when_ready(ref.key, future._arrived, send_soon=Sender.flush_soon):
         future._settle_awaited()
     else:
         future._unsent = ref.client
     return future
 
 
-def _send_soon(client: Gets) -> None:
-    """Whoever makes many futures sends a message now and then, and not for each."""
-    client.background.arm()
-
-
-def _future_in_turns(ref: Ref, loop: DrivingLoop) -> RefFuture[Any]:
+def _future_in_turns(ref: Ref, loop: EmbeddingLoop) -> RefFuture[Any]:
     future = LoopFuture[Any](ref)
     future.set_running_or_notify_cancel()
 
     def settle_soon() -> None:
-        if ref.client.closed:
+        if ref.client.connection.closed:
             future.settle_once()  # No turn comes any more.
         else:
             loop.call_soon_threadsafe(future.settle_once)
 
-    if ref.client.when_ready(ref.key, settle_soon):
+    if ref.client.waiter.when_ready(ref.key, settle_soon):
         future.settle_once()
     return future
 
@@ -235,7 +232,7 @@ def _do_all(given: queue.SimpleQueue[_Work | None]) -> None:
     while (work := given.get()) is not None:
         client = work()
         if client is not None and given.empty():
-            client.send_unsent()  # What callbacks have submitted.
+            client.sender.flush_submissions()  # What callbacks have submitted.
         del work, client  # They keep a ref.
 
 

@@ -11,7 +11,6 @@ from functools import partial
 from itertools import compress, count
 from typing import TYPE_CHECKING, Any
 
-from zray.interrupts.locks import whole
 from zray.protocol.purposes import Purpose
 from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.session.wait_set import Watch
@@ -49,13 +48,13 @@ class Arrivals:
         """Wait until one has arrived; return up to ``count_max`` of those that have, [] if late."""
         arrived = self._watch.arrived
         if not arrived:
-            self._client.wait_until(partial(self._watch.has, 1), timeout_s)
+            self._client.receiver.wait_until(partial(self._watch.has, 1), timeout_s)
         ready = min(count_max, len(arrived))
         return [self._refs.pop(arrived.popleft()) for _ in range(ready)]
 
     def end_with_error(self, taken: list[ObjectRef[Any]]) -> None:
         """One error is raised, and stands for these and for all that is under way."""
-        self._client.heard_for([*taken, *self._refs.values()])
+        self._client.getter.heard_for([*taken, *self._refs.values()])
 
     def close(self) -> None:
         """Follow nothing any more."""
@@ -102,15 +101,18 @@ def split(
     return [refs[position] for position in positions], _others(refs, positions)
 
 
-@whole
 def _read_first(client: Runtime) -> None:
     """Take in what has come before a wait sends the tasks that have gathered: none may be needed.
 
     Who submits another one for each that ends would else send ever fewer at a time.
     """
-    locks = (client.lock, client.send_lock, client.io_lock)
-    if not (client.closed or any(lock._is_owned() for lock in locks)):
-        client.read_pending()
+    locks = (client.lock, client.connection.send_lock, client.connection.read_lock)
+    if not (client.connection.closed or any(lock._is_owned() for lock in locks)):
+        try:
+            client.receiver.read_pending()
+        except BaseException:
+            client.connection.after_interrupt()
+            raise
 
 
 class _Wait:
@@ -154,7 +156,7 @@ class _Wait:
     def _is_ready(self, key: Any) -> bool:
         if type(key) is ObjectRefGenerator:
             return key.next_ready()
-        return self.client.is_ready(key) if self.fetch else key in self.client.results
+        return self.client.waiter.is_ready(key) if self.fetch else key in self.client.results
 
     def enough(self, timeout_s: float | None) -> bool:
         """Wait until num_returns may be ready; False when the time is over.
@@ -175,7 +177,7 @@ class _Wait:
             # An item and the end may both be here, and are one ready generator.
             wanted += len(watch.arrived) - len(self.ready_at())
         try:
-            return client.wait_until(partial(watch.has, wanted), timeout_s)
+            return client.receiver.wait_until(partial(watch.has, wanted), timeout_s)
         finally:
             watch.closed = True
 

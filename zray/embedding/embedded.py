@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 from zray import _global_state, errors
 from zray.actor import ActorHandle
 from zray.client.core_worker import Runtime
-from zray.client.inbox_loop import InboxLoop
+from zray.client.hooks import ReaderLoop
 from zray.interrupts.locks import OwnLock
 from zray.net.poller import READABLE, new_poller
 from zray.net.timerfd import Timer
@@ -86,21 +86,21 @@ class Embedded:
         self._timer = Timer()
         self._epoll = new_poller()
         self.fileno = self._epoll.fileno
-        self._inbox = runtime.inbox.descriptor
-        self._lifeline = runtime.lifeline.fileno()
+        self._inbox = runtime.connection.transport.descriptor
+        self._lifeline = runtime.connection.control.fileno()
         for descriptor in (
             self._inbox,
             self._lifeline,
-            runtime.wake.fileno(),
+            runtime.connection.wakeup.fileno(),
             self._timer.fileno(),
         ):
             self._epoll.register(descriptor, READABLE)
-        runtime.lifeline.socket.setblocking(False)
-        runtime.loop = self.callbacks
-        runtime.inbox_loop = InboxLoop(
-            self._sends_soon, runtime.wake.set, self._refuse_endless, self._let_go
+        runtime.connection.control.socket.setblocking(False)
+        runtime.hooks.embedding_loop = self.callbacks
+        runtime.hooks.reader_loop = ReaderLoop(
+            self._sends_soon, runtime.connection.wakeup.set, self._refuse_endless, self._let_go
         )
-        runtime.wake.set()  # What connecting has left to do.
+        runtime.connection.wakeup.set()  # What connecting has left to do.
 
     # -- the whole of what a loop uses -------------------------------------------------------------
 
@@ -125,8 +125,8 @@ class Embedded:
                 self.callbacks.loop = asyncio._get_running_loop()
                 self._process(time.monotonic())
         except BaseException:
-            self._runtime.put_right()
-            self._runtime.wake.set()  # What it has kept us from is still to be done.
+            self._runtime.connection.after_interrupt()
+            self._runtime.connection.wakeup.set()  # What it has kept us from is still to be done.
             raise
         finally:
             self._working = None
@@ -137,36 +137,41 @@ class Embedded:
                 self._turn.let_go()
 
     def _process(self, began: float) -> None:
-        if self._runtime.closed and self._runtime.node_died is None:
-            self._runtime.check_usable()  # In a forked child: the session is its parent's.
+        if self._runtime.connection.closed and self._runtime.connection.node_died is None:
+            # In a forked child: the session is its parent's.
+            self._runtime.connection.check_usable()
         runtime, service, callbacks = self._runtime, self._service, self.callbacks
-        background, end = runtime.background, began + _TURN_S
-        runtime.was_cut_off = False
+        timers, end = runtime.timers, began + _TURN_S
+        runtime.connection.was_interrupted = False
         # First what is there mostly, and awaited. All else keeps our descriptor readable.
-        count = 0 if runtime.node_died is not None else background.read_until(began + _READ_S)
+        count = (
+            0
+            if runtime.connection.node_died is not None
+            else runtime.receiver.read_once(began + _READ_S)
+        )
         is_short = count > 0 and began < self._look_at
         if not is_short:
             self._look_at = began + _TURN_S
             self._look()
         has_more = service is not None and service.work(end)
         callbacks.call(end)
-        if runtime.node_died is not None:
+        if runtime.connection.node_died is not None:
             self._node_died()
             return
         if is_short and not (
             has_more
             or callbacks
-            or background.armed
-            or any(runtime.unsent)
-            or runtime.inbox.has_message()
+            or timers.armed
+            or any(runtime.sender.unsent)
+            or runtime.connection.transport.has_message()
         ):
             self._timer.set(began + _LATE_S)
             return
-        background.end_turn()
-        if has_more or callbacks or (count and runtime.inbox.has_message()):
-            runtime.wake.set()
+        runtime.periodic.end_iteration()
+        if has_more or callbacks or (count and runtime.connection.transport.has_message()):
+            runtime.connection.wakeup.set()
             return
-        left_ms = background.left_ms()
+        left_ms = timers.sleep_ms()
         if left_ms is not None:
             self._timer.set(time.monotonic() + left_ms / 1000)
 
@@ -175,23 +180,23 @@ class Embedded:
         runtime = self._runtime
         for descriptor, _events in self._epoll.poll(0):
             if descriptor == self._lifeline:
-                runtime.background.read_lifeline()
+                runtime.receiver.read_control()
             elif descriptor == self._timer.fileno():
                 self._timer.clear()
             elif descriptor != self._inbox:
-                runtime.wake.clear()
+                runtime.connection.wakeup.clear()
         self._is_woken = False  # Behind that: who wakes us in between has left what we see now.
 
     def _node_died(self) -> None:
         """The lifeline stays readable for ever: watch what can still bring something."""
         if self.callbacks:
-            self._runtime.wake.set()
+            self._runtime.connection.wakeup.set()
         if self._told_of_death:
             return
         self._told_of_death = True
-        for descriptor in (self._lifeline, self._runtime.inbox.descriptor):
+        for descriptor in (self._lifeline, self._runtime.connection.transport.descriptor):
             self._epoll.unregister(descriptor)
-        raise self._runtime.died_error()
+        raise self._runtime.connection.died_error()
 
     # -- what others tell us -----------------------------------------------------------------------
 
@@ -199,7 +204,7 @@ class Embedded:
         """There is something to do in process() (any thread)."""
         if not self._is_woken and self._working != threading.get_ident():
             self._is_woken = True
-            self._runtime.wake.set()
+            self._runtime.connection.wakeup.set()
 
     def _sends_soon(self) -> bool:
         """Whether the caller is on the loop, which comes back to us and sends what has gathered."""
@@ -210,7 +215,7 @@ class Embedded:
 
     def _refuse_endless(self) -> None:
         """Somebody waits without a timeout: raise where the loop would stand still for ever."""
-        if self._runtime.closed or self._runtime.node_died is not None:
+        if self._runtime.connection.closed or self._runtime.connection.node_died is not None:
             return  # They are told of that.
         where, loop = None, asyncio._get_running_loop()
         if self._working == threading.get_ident():
@@ -226,7 +231,7 @@ class Embedded:
 
     def _method(self) -> str | None:
         """Return which method of a served object calls; None: none."""
-        execution = self._runtime.execution() if self._runtime.execution is not None else None
+        execution = current() if (current := self._runtime.hooks.execution) is not None else None
         return None if execution is None else execution.name
 
     # -- what is called ----------------------------------------------------------------------------
@@ -312,12 +317,12 @@ class Embedded:
         What is served ends, callbacks that wait are not called. In a callback or a method it takes
         effect when process() ends, so that the result of a method is sent before.
         """
-        if os.getpid() != self._runtime.pid:
+        if os.getpid() != self._runtime.connection.pid:
             return  # In a forked child nothing of it is ours.
         self._is_closing = True
         if self._working is not None and _is_in_a_turn(sys._getframe(1)):
             return
-        self._runtime.wake.set()  # Whoever is in run() leaves it.
+        self._runtime.connection.wakeup.set()  # Whoever is in run() leaves it.
         with self._running, self._turn:
             self._close()
 
@@ -325,7 +330,7 @@ class Embedded:
         runtime = self._runtime
         if self._epoll.closed:
             return
-        if self._service is not None and not runtime.closed:
+        if self._service is not None and not runtime.connection.closed:
             self._service.close()
         if _global_state.runtime_if_ready() is runtime:
             _global_state.shutdown()
@@ -348,5 +353,5 @@ class Embedded:
         self.callbacks.clear()
 
     def __repr__(self) -> str:
-        state = "closed" if self._epoll.closed else f"at {self._runtime.directory}"
+        state = "closed" if self._epoll.closed else f"at {self._runtime.connection.directory}"
         return f"<zray embedded in this process, {state}>"

@@ -58,9 +58,9 @@ def serve(
         "async": facts.asynchronous,
         "isolation": "service",
         "name": name,
-        "namespace": namespace or runtime.namespace,
+        "namespace": namespace or runtime.job.namespace,
         "detached": False,
-        "env": runtime.env_vars,
+        "env": runtime.job.env_vars,
         "methods": methods,
         "pending": -1,
         "writable": False,
@@ -68,7 +68,7 @@ def serve(
     }
     identity = service.offer(value)
     try:
-        ref, route = runtime.create_actor(identity, details, (), {}, keep=())
+        ref, route = runtime.actors.create(identity, details, (), {}, keep=())
     except BaseException:
         service.withdraw(identity)
         raise

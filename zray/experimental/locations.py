@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from zray import _global_state
+from zray.client.core_worker import Runtime
 from zray.protocol import outcome
 from zray.refs import ObjectRef
 from zray.util.state import list_objects
@@ -45,12 +46,12 @@ def get_local_object_locations(
     return get_object_locations(obj_refs)
 
 
-def _location(runtime: Any, ref: ObjectRef[Any], timeout: float | None) -> dict[str, Any]:
+def _location(runtime: Runtime, ref: ObjectRef[Any], timeout: float | None) -> dict[str, Any]:
     with runtime.lock:
         found = runtime.session.results.get(ref.key, outcome.ELSEWHERE_OUTCOME)
     if found[0] == outcome.HOLDING:
         found = outcome.held(found)[1]
-    here = [runtime.node.hex()]
+    here = [runtime.connection.node.hex()]
     if found[0] not in (outcome.STORED, outcome.ELSEWHERE):
         return {"node_ids": here, "object_size": len(found)}  # It came along with a message.
     rows = list_objects(filters=[("object_id", "=", ref.hex())], timeout=timeout)

@@ -16,7 +16,7 @@ from typing import Any
 from zray import errors
 from zray.actor import ActorMethod, named_handle
 from zray.client.core_worker import Runtime
-from zray.client.get import CallsBack
+from zray.client.hooks import CallbackLoop
 from zray.protocol.ids import return_number
 from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.remote_function import refs_of
@@ -36,7 +36,7 @@ class ActorCalls:
     """
 
     def __init__(
-        self, gateway: Gateway, runtime: Runtime, loop: CallsBack, *, namespace: str
+        self, gateway: Gateway, runtime: Runtime, loop: CallbackLoop, *, namespace: str
     ) -> None:
         self._gateway = gateway
         self._runtime = runtime
@@ -61,7 +61,7 @@ class ActorCalls:
             calls, commands.calls = commands.calls, []
             for call, data in calls:
                 self._begin(call, data)
-            self._runtime.flush()
+            self._runtime.sender.flush()
             # Behind that: the actors work meanwhile. call_back() says what is here by then.
             for call, _data in calls:
                 self._await(call)
@@ -81,7 +81,7 @@ class ActorCalls:
         method: ActorMethod = call.method.how
         runtime, returns = self._runtime, method._returns
         try:
-            number = runtime.call_packed(
+            number = runtime.actors.call_packed(
                 method._route,
                 method._call_name,
                 returns,
@@ -103,15 +103,15 @@ class ActorCalls:
         found, runtime = self._awaited.get(call), self._runtime
         came = partial(self._arrived.append, call)
         if type(found) is ObjectRef:
-            if runtime.call_back(found.key, came):
+            if runtime.waiter.call_back(found.key, came):
                 came()
         elif isinstance(found, ObjectRefGenerator):
-            if runtime.call_back(found.completed().key, came):
+            if runtime.waiter.call_back(found.completed().key, came):
                 came()
             self._await_item(call, found)
         elif found is not None:
             for ref in found:
-                if runtime.call_back(ref.key, came):
+                if runtime.waiter.call_back(ref.key, came):
                     came()
 
     def _cancel(self, call: Call) -> None:
@@ -121,7 +121,7 @@ class ActorCalls:
         if isinstance(found, ObjectRefGenerator):
             found = found.completed()
         ref: ObjectRef[Any] = found[0] if isinstance(found, list) else found
-        self._runtime.cancel(ref, force=False, recursive=True)
+        self._runtime.tasks.cancel(ref, force=False, recursive=True)
 
     def settle(self) -> None:
         """Tell the machine what has come."""
@@ -140,14 +140,14 @@ class ActorCalls:
                 self._tell(call, found)
 
     def _is_ready(self, ref: ObjectRef[Any]) -> bool:
-        return self._runtime.is_ready(ref.key)
+        return self._runtime.waiter.is_ready(ref.key)
 
     def _tell(self, call: Call, found: Any) -> None:
         try:
             if type(found) is ObjectRef:
-                value = self._runtime.get_one(found, None)
+                value = self._runtime.getter.get_one(found, None)
             else:
-                value = self._runtime.get_many(found, None)
+                value = self._runtime.getter.get_many(found, None)
         except Exception as error:
             self._gateway.failed(call, error)
         else:
@@ -158,7 +158,7 @@ class ActorCalls:
     def _await_item(self, call: Call, generator: ObjectRefGenerator[Any]) -> None:
         stream = generator._stream
         item = return_number(stream.number, stream.consumed + 1)
-        if self._runtime.call_back(item, partial(self._arrived.append, call)):
+        if self._runtime.waiter.call_back(item, partial(self._arrived.append, call)):
             self._arrived.append(call)
 
     def _take_items(self, call: Call, generator: ObjectRefGenerator[Any]) -> None:
@@ -170,7 +170,7 @@ class ActorCalls:
                 self._held.append(call)
                 return
             try:
-                value = runtime.get_one(next(generator), None)
+                value = runtime.getter.get_one(next(generator), None)
             except Exception as error:
                 self._end_items(call, generator)
                 gateway.failed(call, error)
@@ -178,9 +178,9 @@ class ActorCalls:
             gateway.yielded(call, value)
             has_taken = True
         end = generator.completed()
-        if runtime.is_ready(end.key):
+        if runtime.waiter.is_ready(end.key):
             try:
-                count = runtime.get_one(end, None)
+                count = runtime.getter.get_one(end, None)
             except Exception as error:
                 self._end_items(call, generator)
                 gateway.failed(call, error)

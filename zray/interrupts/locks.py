@@ -1,7 +1,7 @@
 """Locks that outlive the call that took them.
 
 An asynchronous exception (atomic.py) may leave a lock held. OwnLock knows its thread, so the
-client's put_right() can release it. StateLock also repairs the state that it guards.
+client's after_interrupt() can release it. StateLock also repairs the state that it guards.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ R = TypeVar("R")
 
 
 class _CanBePutRight(Protocol):
-    def put_right(self) -> None: ...
+    def after_interrupt(self) -> None: ...
 
 
 S = TypeVar("S", bound=_CanBePutRight)
@@ -94,14 +94,15 @@ class StateLock(OwnLock):
 
 
 def whole(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], R]:
-    """Have put_right() called where an exception ends a method: see Client.put_right()."""
+    """Have after_interrupt() called where an exception ends a method: see
+    Client.after_interrupt()."""
 
     @functools.wraps(method)
     def call(self: S, *args: P.args, **kwargs: P.kwargs) -> R:
         try:
             return method(self, *args, **kwargs)
         except BaseException:
-            self.put_right()
+            self.after_interrupt()
             raise
 
     return cast("Callable[Concatenate[S, P], R]", call)

@@ -1,41 +1,39 @@
-"""Whether user code has come in the middle of a client's own work.
-
-What    The collector runs a finalizer, and the interpreter the handler of a signal, between any two
-        bytecodes: what they call may find the thread's own client half way through a change.
-Never   looks at other threads.
-"""
+"""Detects that a finalizer or signal handler has called zray from inside zray."""
 
 import os
-from types import FrameType
+from collections.abc import Callable
+from types import CodeType, FrameType
+from typing import TypeVar
 
 REENTRANT = (
-    "a finalizer or the handler of a signal waits for zray, and has come in the middle of zray's"
-    " own work in this thread, which can't go on before it returns: call .remote() there without"
-    " get(), or leave the waiting to another thread"
+    "a finalizer or signal handler waits for zray, but it has interrupted zray in this thread,"
+    " which cannot go on until it returns: call .remote() there without get(), or wait in another"
+    " thread"
 )
+
+F = TypeVar("F", bound=Callable[..., object])
+
+_PACKAGE = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
+_user_code_callers: set[CodeType] = set()
+
+
+def calls_user_code(function: F) -> F:
+    """Mark a function that calls user code on purpose, and holds no lock of the client meanwhile.
+
+    The function is returned unchanged. A missing mark errs on the safe side: zray then treats the
+    user code as a signal handler.
+    """
+    _user_code_callers.add(function.__code__)
+    return function
 
 
 def is_within_another_call(frame: FrameType | None) -> bool:
-    """Whether user code below this frame, a finalizer or a handler, has interrupted a client."""
-    is_outside = False
+    """Return whether the user code that called `frame` has itself interrupted a frame of zray."""
+    seen_user_code = False
     while frame is not None:
-        name = frame.f_code.co_filename
-        if not name.startswith(_PACKAGE):
-            is_outside = True
-        elif is_outside:
-            # What was left for user code: by a call of it, or in the midst of something.
-            return not name.endswith(_CALL_USERS)
+        if not frame.f_code.co_filename.startswith(_PACKAGE):
+            seen_user_code = True
+        elif seen_user_code:
+            return frame.f_code not in _user_code_callers
         frame = frame.f_back
     return False
-
-
-_PACKAGE = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
-_CALL_USERS = tuple(
-    f"{os.sep}{name}.py".replace("/", os.sep)
-    for name in (
-        *("actor_executor", "call_executor", "event_loop", "cancellation", "task_executor"),
-        "thread_pool",
-        *("cli/nodes", "pytest_plugin", "testing"),
-    )
-)
-"""Modules that call user code, and hold no lock then."""

@@ -106,7 +106,7 @@ def fetch(digest: bytes) -> bytes:
             "a value of a class that is defined in a program can't be read without that"
             " program's session: call zray.init() first"
         )
-    data: bytes = runtime.fetch_code(digest)
+    data: bytes = runtime.functions.fetch(digest)
     return data
 
 
@@ -137,7 +137,7 @@ class Definitions(list[Definition]):
         self.append(definition)
         if runtime is None:
             return load_class, (definition.digest, definition.data)
-        runtime.put_code(definition.digest, definition.data)
+        runtime.functions.put(definition.digest, definition.data)
         return load_class, (definition.digest,)
 
     def is_shared_with(self, pickler: pickle.Pickler, function_ids: Collection[int] = ()) -> bool:

@@ -55,7 +55,7 @@ def reduce_function(function: FunctionType, namespace: dict[str, Any]) -> tuple[
             raise NotCacheableError
         del variables[name]
     digest, data = _template(function, modules)
-    runtime.put_code(digest, data)
+    runtime.functions.put(digest, data)
     state = (
         variables,
         cells,

@@ -53,8 +53,8 @@ def forget_with_session(known: dict[Any, Any]) -> None:
 
 
 def set_current(current: Callable[[], Any]) -> None:
-    """Tell how to find this process's runtime, whose put_code() keeps texts (zray/_global_state.py
-    does)."""
+    """Tell how to find this process's runtime, whose function table keeps texts
+    (zray/_global_state.py does)."""
     global _current
     _current = current
     for known in _of_session:
@@ -83,7 +83,7 @@ def publish(code: CodeType) -> tuple[bytes, bool]:
     if text.identity:
         runtime = current_runtime()
         if runtime is not None:
-            runtime.put_code(text.identity, text.data)
+            runtime.functions.put(text.identity, text.data)
     return text.identity, code.co_filename == getattr(sys.modules.get("__main__"), "__file__", 0)
 
 

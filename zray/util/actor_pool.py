@@ -122,12 +122,12 @@ class ActorPool:
         )
 
     def _next_or_error(self) -> Any:
-        ref = _global_state.runtime().await_next(self._next_in_order(), list(self._busy))
+        ref = _global_state.runtime().getter.await_next(self._next_in_order(), list(self._busy))
         return api.get(self._done(ref))
 
     def _raised(self) -> None:
         """An error ends a map, and stands for those of the calls that are under way."""
-        _global_state.runtime().heard_for(self._busy)
+        _global_state.runtime().getter.heard_for(self._busy)
 
     def get_next_unordered(
         self, timeout: float | None = None, ignore_if_timedout: bool = False
@@ -222,7 +222,7 @@ class ActorPool:
 
 def _death_of(actor: Any, ref: ObjectRef[Any]) -> errors.ActorDiedError | None:
     """Return the error of a call if it shows that this actor is dead for good."""
-    error = ref.exception() if ref.client.has_error(ref.key) else None
+    error = ref.exception() if ref.client.waiter.has_error(ref.key) else None
     if not isinstance(error, errors.ActorDiedError):
         return None
     # A call also fails with the error of an argument, which another actor may have computed.

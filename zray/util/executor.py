@@ -203,7 +203,7 @@ class Executor(concurrent.futures.Executor):
         if not calls:
             return []  # map() may have handed out all of them before shutdown().
         try:
-            self._client.check_usable()
+            self._client.connection.check_usable()
         except errors.ZrayError as error:
             raise concurrent.futures.BrokenExecutor(str(error)) from error
         with self._changed:
@@ -276,13 +276,13 @@ class Executor(concurrent.futures.Executor):
         if "self" in kwargs:  # .remote() has one itself.
             function, kwargs = partial(function, **kwargs), {}
         try:
-            self._client.check_usable()
+            self._client.connection.check_usable()
             ref = self._task_of(function).remote(function, *args, **kwargs)
         except Exception as error:  # What can't be sent is the fault of this call alone.
             future.set_exception(error)
             return
         self._under_way[ref.key] = (ref, future)
-        if self._client.call_back(ref.key, partial(self._arrived.append, ref.key)):
+        if self._client.waiter.call_back(ref.key, partial(self._arrived.append, ref.key)):
             self._arrived.append(ref.key)
 
     def _task_of(self, function: Any) -> RemoteFunction:
@@ -326,7 +326,7 @@ class Executor(concurrent.futures.Executor):
     def _await_result(self) -> None:
         """Wait until a result is here, or the cluster may have grown."""
         try:
-            if self._client.wait_until(partial(bool, self._arrived), _LOOK_S):
+            if self._client.receiver.wait_until(partial(bool, self._arrived), _LOOK_S):
                 return
             if self._waiting:
                 self._ahead.places = places_for(self._request)

@@ -25,7 +25,7 @@ def _ask(op: str, key: str | bytes, namespace: str, *rest: Any) -> Any:
     _check("a key of the key-value table", key, OPTION_BYTES_MAX, instead=short)
     _check("a namespace", namespace, OPTION_BYTES_MAX, instead=short)
     packed = key.encode() if isinstance(key, str) else key
-    return _global_state.runtime().request(messages.KV, op, [namespace, packed, *rest])
+    return _global_state.runtime().rpc.request(messages.KV, op, [namespace, packed, *rest])
 
 
 def put(key: str | bytes, value: bytes, *, namespace: str = "", overwrite: bool = True) -> bool:

@@ -18,8 +18,8 @@ def list_named_actors(all_namespaces: bool = False) -> list[str] | list[dict[str
             namespace, instead of the names in this session's.
     """
     runtime = _global_state.runtime()
-    found: list[list[str]] = runtime.request(
-        messages.LIST_NAMED, None if all_namespaces else runtime.namespace
+    found: list[list[str]] = runtime.rpc.request(
+        messages.LIST_NAMED, None if all_namespaces else runtime.job.namespace
     )
     if all_namespaces:
         return [{"name": name, "namespace": namespace} for namespace, name in sorted(found)]

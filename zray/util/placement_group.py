@@ -178,17 +178,17 @@ def placement_group(
     check_size("a placement group", [name, rows], OPTION_BYTES_MAX, instead="make several")
     runtime = _global_state.runtime()
     detached = lifetime == "detached"
-    fields = [name, runtime.namespace, strategy, rows, detached]
-    return PlacementGroup(_change("create", [*fields, runtime.actor_id]))
+    fields = [name, runtime.job.namespace, strategy, rows, detached]
+    return PlacementGroup(_change("create", [*fields, runtime.actors.current_actor]))
 
 
 def _change(op: str, fields: list[Any]) -> Any:
     """Create or remove a group, and return once this process's node knows of the change."""
     runtime = _global_state.runtime()
-    if not runtime.is_elsewhere:
-        return runtime.request(messages.GROUP, op, fields)
+    if not runtime.is_remote_driver:
+        return runtime.rpc.request(messages.GROUP, op, fields)
     created = call_on_a_node(f"{op}_placement_group", _change, op, fields)
-    runtime.request(messages.GROUP, "await", [created or fields[0], op == "remove"])
+    runtime.rpc.request(messages.GROUP, "await", [created or fields[0], op == "remove"])
     return created
 
 
@@ -233,13 +233,15 @@ def get_placement_group(placement_group_name: str) -> PlacementGroup:
     if not isinstance(wanted, str):
         raise TypeError(f"get_placement_group() takes a name, not {wanted!r}")
     check_size("a placement group's name", wanted, OPTION_BYTES_MAX, instead="shorten it")
-    found = runtime.request(messages.GROUP, "find", [placement_group_name, runtime.namespace])
+    found = runtime.rpc.request(
+        messages.GROUP, "find", [placement_group_name, runtime.job.namespace]
+    )
     if found is None:
         raise errors.ActorNotFoundError(
             f"there is no placement group {placement_group_name!r} in namespace"
-            f" {runtime.namespace!r}",
+            f" {runtime.job.namespace!r}",
             name=placement_group_name,
-            namespace=runtime.namespace,
+            namespace=runtime.job.namespace,
         )
     return PlacementGroup(found[0])
 
@@ -258,7 +260,7 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
     no nodes could hold it, or "".
     """
     wanted = None if placement_group is None else placement_group.id
-    rows = _global_state.runtime().request(messages.GROUP, "rows", [wanted])
+    rows = _global_state.runtime().rpc.request(messages.GROUP, "rows", [wanted])
     table = {row["group"]: _row(row) for row in rows}
     if placement_group is None:
         return table

@@ -119,7 +119,9 @@ def test_a_task_that_ends_first_takes_the_interrupt_with_it(installed, runtime):
     # Outside of a door no signal raises: it is as if the task ended before the first one came.
     installed.request(CALLER, TASK)
     installed.running = execution(TASK + 1)
-    wait_until(lambda: runtime.check_interrupt is None, what="the end of the insisting thread")
+    wait_until(
+        lambda: runtime.hooks.check_interrupt is None, what="the end of the insisting thread"
+    )
     flag: list[int] = []
     threading.Timer(0.05, flag.append, (1,)).start()
     assert invoke(loop_until, (flag,), {}) == "ended by itself"
@@ -146,13 +148,13 @@ def test_two_tasks_are_interrupted_one_after_the_other(installed):
 def test_a_request_for_another_task_does_nothing(quiet, runtime, client, number):
     quiet.running = execution()
     assert quiet.request(client, number) is None
-    assert runtime.check_interrupt is None
+    assert runtime.hooks.check_interrupt is None
     assert not quiet.running.is_cancelled
 
 
 def test_a_request_where_nothing_runs_does_nothing(quiet, runtime):
     assert quiet.request(CALLER, TASK) is None
-    assert runtime.check_interrupt is None
+    assert runtime.hooks.check_interrupt is None
 
 
 def test_in_a_map_the_item_that_runs_is_meant(quiet):
@@ -233,8 +235,8 @@ def test_a_wait_of_the_main_thread_raises_once(quiet, runtime):
     quiet.running = execution()
     quiet.request(CALLER, TASK)
     with pytest.raises(KeyboardInterrupt):
-        runtime.check_interrupt()
-    runtime.check_interrupt()
+        runtime.hooks.check_interrupt()
+    runtime.hooks.check_interrupt()
 
 
 def test_a_wait_of_another_thread_does_not_raise(quiet, runtime):
@@ -244,7 +246,7 @@ def test_a_wait_of_another_thread_does_not_raise(quiet, runtime):
 
     def wait() -> None:
         try:
-            runtime.check_interrupt()
+            runtime.hooks.check_interrupt()
         except BaseException as error:
             failures.append(error)
 
@@ -253,7 +255,7 @@ def test_a_wait_of_another_thread_does_not_raise(quiet, runtime):
     thread.join()
     assert failures == []
     with pytest.raises(KeyboardInterrupt):
-        runtime.check_interrupt()
+        runtime.hooks.check_interrupt()
 
 
 # -- the doors themselves --------------------------------------------------------------------------

@@ -13,55 +13,40 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.offline import OfflineConnection
 from tests.waiting import wait_until
 from zray import errors
 from zray.client.buffer_pool import Extents
-from zray.client.rpc import Questions
+from zray.client.requests import RequestQueue
+from zray.client.rpc import RpcClient
 from zray.interrupts.atomic import at_once
-from zray.interrupts.locks import OwnLock, StateLock
 from zray.net.rpc_stream import Calls
 from zray.protocol import frames, messages
 from zray.serialization.exceptions import encode_exception
-from zray.session.session import Session
 
 SIZE = 1 << 20
 
 
-class Node:
-    """A client whose node answers when it is told to."""
-
-    role = "driver"
-    node_died: str | None = None
+class Node(OfflineConnection):
+    """A client whose node replies when the test says so."""
 
     def __init__(self) -> None:
+        super().__init__()
         ours, self.theirs = socket.socketpair()
         ours.settimeout(5)
         self.theirs.setblocking(False)
-        self.session = Session(b"\1" * 8, b"\2" * 8, lambda _what, _reason: b"")
-        self.lock = StateLock()
-        self.lock.mend = lambda: None
-        self.send_lock = OwnLock()
-        self.calls = Calls(ours)
-        self.questions = Questions(self)
-        self.extents = Extents(self, 1 << 30)
-
-    def check_usable(self) -> None:
-        pass
-
-    def put_right(self) -> None:
-        pass
+        self.rpc_stream = Calls(ours)
+        self.rpc = RpcClient(self, self, RequestQueue())
+        self.extents = Extents(self, self, self.rpc)
 
     def node_lost(self, reason: str) -> None:
         raise AssertionError(reason)
 
-    def died_error(self) -> Exception:
-        return AssertionError()
-
     def flush(self) -> None:
         """Send what was asked ahead, and what is said to the node."""
         with self.send_lock:
-            packed, steps = self.questions.leaving_ahead()
-            self.calls.send([*self.session.outbox.calls, *packed], lambda: at_once(*steps))
+            packed, steps = self.rpc.queue.take_prefetches()
+            self.rpc_stream.send([*self.session.outbox.calls, *packed], lambda: at_once(*steps))
         self.session.outbox.calls.clear()
 
     def take(self, nbytes: int) -> tuple[int, int, bool]:
@@ -95,7 +80,7 @@ class Node:
 def node() -> Iterator[Node]:
     node = Node()
     yield node
-    node.calls.close()
+    node.rpc_stream.close()
     node.theirs.close()
 
 

@@ -53,7 +53,7 @@ def join(group: Group, *, limit_s: float) -> tuple[Member, Bridge | None, list[l
         listener.listen(group.size)
         own = Person(
             group.rank,
-            context.get_worker_id() if runtime.role == "worker" else "",
+            context.get_worker_id() if runtime.connection.role == "worker" else "",
             context.get_actor_id() or "",
             context.get_node_id(),
             address,

@@ -1,0 +1,54 @@
+"""Exports functions, classes and source text to the GCS, and fetches them, by their hash."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from zray.interrupts.locks import whole
+from zray.protocol import messages
+from zray.serialization.closure_tasks import Families
+from zray.serialization.functions import export
+
+if TYPE_CHECKING:
+    from zray.client.connection import Connection
+    from zray.client.hooks import Hooks
+    from zray.client.rpc import RpcClient
+
+
+class FunctionTable:
+    """One process's access to the function table. It exports each entry once."""
+
+    def __init__(self, connection: Connection, rpc: RpcClient, hooks: Hooks) -> None:
+        self._connection = connection
+        self._rpc = rpc
+        self._hooks = hooks
+        self._exported: dict[bytes, bool] = {}
+        self.families = Families()
+        self.after_interrupt = connection.after_interrupt
+
+    @whole
+    def export(self, code: Any) -> tuple[bytes, list[Any]]:
+        """Export a function or class; return its id and the references that it captures."""
+        function_id, data, refs = export(code)
+        if function_id not in self._exported:
+            with self._connection.lock:
+                for ref in refs:
+                    self._connection.session.references.share(ref.key)
+            self.put(function_id, data)
+        return function_id, refs
+
+    def put(self, digest: bytes, data: bytes) -> None:
+        """Store pickled code or source text. It leaves with the next flush."""
+        if digest not in self._exported:
+            with self._connection.lock:
+                mark_exported = (partial(self._exported.__setitem__, digest, True),)
+                outbox = self._connection.session.outbox
+                outbox.call(messages.PUT_FUNCTION, digest, data, then=mark_exported)
+
+    def fetch(self, digest: bytes) -> bytes:
+        """Return what any process has stored under this hash."""
+        data, job = self._rpc.request(messages.GET_FUNCTION, digest)
+        if job is not None and self._hooks.on_job is not None:
+            self._hooks.on_job(job)
+        return bytes(data)

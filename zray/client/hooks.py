@@ -1,0 +1,115 @@
+"""The callbacks through which a client reaches the code that executes tasks and actors.
+
+The client does not import zray.actors. A worker passes its Hooks to the constructor of CoreWorker;
+a plain driver passes none. A program that embeds zray fills some in when it first serves an object.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, Protocol
+
+from zray._records import define
+
+if TYPE_CHECKING:
+    from zray.client.task_context import Execution
+    from zray.session.reference_counter import Key
+
+
+def _nothing() -> None:
+    return None
+
+
+class CallbackLoop(Protocol):
+    """The part of an asyncio event loop that schedules callbacks."""
+
+    def call_soon(
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> object:
+        """Schedule callback(*args) from the loop's own thread."""
+
+    def call_soon_threadsafe(
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> object:
+        """Schedule callback(*args) from any thread."""
+
+
+class EmbeddingLoop(CallbackLoop, Protocol):
+    """The event loop of a program that drives its own session (zray.embed)."""
+
+    def is_for(self, running: object) -> bool:
+        """Return whether this loop runs the callbacks of code on `running`, a loop or None."""
+        ...
+
+    def call_when(self, ready: Callable[[], bool], callback: Callable[[], object]) -> None:
+        """Call back once ready() is true; the loop checks after each iteration (any thread)."""
+
+
+@define
+class ReaderLoop:
+    """An event loop that receives the process's messages in place of the I/O thread.
+
+    Args:
+        sends_soon: returns whether the caller runs on the loop, which then flushes at the end of
+            its iteration.
+        released: another thread has stopped reading, and may have left messages (any thread).
+        before_endless: a thread is about to wait without a timeout; raises if that would block the
+            loop.
+        before_close: the session is about to end.
+    """
+
+    sends_soon: Callable[[], bool]
+    released: Callable[[], None]
+    before_endless: Callable[[], None] = _nothing
+    before_close: Callable[[], None] = _nothing
+
+
+@define
+class Hooks:
+    """The callbacks of one process. None means that the process does not need the call."""
+
+    # These stay the same while the process executes work.
+    on_work: Callable[[bytes, list[Any], list[bytes]], None] | None = None
+    """Handles RUN, CALL, START_ACTOR and CONSUMED; takes the sender, the message and payloads."""
+    before_flush: Callable[[], None] | None = None
+    """Turns finished work into messages. The session is locked."""
+    on_blocked: Callable[[bool], None] | None = None
+    """A thread has blocked in a wait (True) or has resumed (False)."""
+    blocked_after_s: Callable[[bool], float | None] | None = None
+    """Returns how long a wait lasts before on_blocked is called, or None for never. The argument
+    is whether the awaited task is still queued at the node."""
+    on_awaited: Callable[[], None] | None = None
+    """User code has begun to await an object without blocking a thread."""
+    on_resumed: Callable[[], None] | None = None
+    """User code has received an object that it awaited."""
+    on_results_delayed: Callable[[], None] | None = None
+    """The running task is delaying earlier results. The I/O thread calls this."""
+    on_tick: Callable[[], None] | None = None
+    """The I/O thread has woken for the flush timer, or for Timers.tick_in()."""
+    send_reports: Callable[[], None] | None = None
+    """Replaces CoreWorker.send_reports() when the time of Timers.report_in() has passed."""
+    execution: Callable[[], Execution | None] | None = None
+    """Returns the task or call that the calling thread or coroutine runs."""
+    on_submitted: Callable[[int], None] | None = None
+    """Takes the number of each task or call that user code submits, for recursive cancellation.
+    A map passes the negative number of each batch."""
+    call_idempotent: Callable[..., int] | None = None
+    """Replaces ActorClient.call() for journaled actors, and adds an idempotency key."""
+    before_kill: Callable[[bytes, bytes], None] | None = None
+    """Takes an actor that this process is about to kill, and the error for its callers."""
+    on_job: Callable[[dict[str, Any]], None] | None = None
+    """Takes the working directory and import path that arrive with the first code of a job."""
+    embedding_loop: EmbeddingLoop | None = None
+
+    # These follow the task or actor that is running.
+    reader_loop: ReaderLoop | None = None
+    before_wait: Callable[[], None] | None = None
+    check_interrupt: Callable[[], None] | None = None
+    """Raises in the thread of a task that has been cancelled."""
+    check_wait: Callable[[Sequence[Key], float | None], None] | None = None
+    """Raises if an actor's wait for these keys, with this timeout, is a deadlock."""
+    on_unreplayable: Callable[[], None] = _nothing
+    """User code has learned something that a replay of the actor would not reproduce."""
+    before_passing: Callable[[list[Any]], None] | None = None
+    """Takes the references in the arguments of an actor call before the call is sent."""

@@ -1,0 +1,191 @@
+"""Waits until objects are ready on this node, by blocking or with a callback."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from zray import errors
+from zray.interrupts.locks import whole
+from zray.protocol import outcome
+from zray.protocol.ids import return_number
+from zray.protocol.purposes import Purpose
+
+if TYPE_CHECKING:
+    from zray.client.connection import Connection
+    from zray.client.hooks import Hooks
+    from zray.client.receiver import Receiver
+    from zray.client.sender import Sender
+    from zray.session.generators import Stream
+    from zray.session.reference_counter import Key
+    from zray.session.unhandled_errors import Alarm
+
+_WAITING_MANY = 64
+_ELSEWHERE = outcome.ELSEWHERE
+_ERROR = outcome.ERROR
+
+
+class ObjectWaiter:
+    """An object is ready when its value or its error can be read without the network."""
+
+    def __init__(
+        self, connection: Connection, sender: Sender, receiver: Receiver, *, hooks: Hooks
+    ) -> None:
+        self._connection = connection
+        self._session = connection.session
+        self._results = connection.session.results
+        self._lock = connection.lock
+        self._sender = sender
+        self._receiver = receiver
+        self._hooks = hooks
+        self.after_interrupt = connection.after_interrupt
+
+    def is_ready(self, key: Key) -> bool:
+        """Return whether an outcome (value or error) is here."""
+        found = self._results.get(key)
+        return found is not None and found[0] != _ELSEWHERE
+
+    def has_error(self, key: Key) -> bool:
+        """Return whether an error is here."""
+        found = self._results.get(key)
+        return found is not None and found[0] == _ERROR
+
+    def await_keys(
+        self,
+        keys: list[Key],
+        timeout_s: float | None,
+        purpose: int = Purpose.GET,
+        *,
+        alarm: Alarm | None = None,
+    ) -> None:
+        """Wait until every key has an outcome, or the alarm has rung; raises GetTimeoutError."""
+        results = self._results
+        if self._hooks.check_wait is not None:
+            self._hooks.check_wait(keys, timeout_s)
+        self.locate(keys, purpose)
+        position = 0
+        count = len(keys)
+
+        def ready() -> bool:
+            nonlocal position
+            while position < count:
+                found = results.get(keys[position])
+                if found is None:
+                    return alarm is not None and alarm.rang()
+                if found[0] == _ELSEWHERE:
+                    self.locate(keys[position : position + 1], purpose)
+                    self._sender.flush()
+                    return alarm is not None and alarm.rang()
+                position += 1
+            return True
+
+        if not ready() and not self._receiver.wait_until(ready, timeout_s, first=keys[position]):
+            raise self.timed_out(keys, timeout_s)
+
+    def timed_out(self, keys: list[Key], timeout_s: float | None) -> errors.GetTimeoutError:
+        """Return the error for a wait for these keys that has timed out."""
+        waiting = [key for key in keys if not self.is_ready(key)] or keys[-1:]
+        return errors.GetTimeoutError(
+            f"{len(waiting)} of {len(keys)} objects are not there after {timeout_s} s;"
+            f" `zray-node why {self._session.references.id_of(waiting[0]).hex()}` says what the"
+            " first of them waits for",
+            timeout_s=timeout_s or 0.0,
+        )
+
+    def locate(self, keys: Sequence[Key], purpose: int) -> None:
+        """Ask the node where the values of these lie, of those that it alone can know."""
+        results, references = self._results, self._session.references
+        units, registered = references.units, references.registered
+        if (not units or units.keys().isdisjoint(keys)) and (
+            not registered or registered.isdisjoint(keys)
+        ):
+            return  # It knows only of what it counts for us.
+        adopted = references.adopted
+        absent = [
+            key
+            for key in keys
+            if (
+                found[0] == _ELSEWHERE
+                if (found := results.get(key))
+                else type(key) is not int or key in adopted  # Else it comes by itself.
+            )
+        ]
+        if absent:
+            with self._lock:
+                for key in absent:
+                    references.locate(key, purpose)
+
+    @whole
+    def when_ready(
+        self,
+        key: Key,
+        callback: Callable[[], None],
+        *,
+        send_soon: Callable[[Sender], None] | None = None,
+    ) -> bool:
+        """Call back (from any thread) once the outcome is here; True: it is, nothing is called.
+
+        Args:
+            key: of the ref.
+            callback: called once.
+            send_soon: has flush() called in a moment, by when more may have gathered.
+        """
+        self._connection.check_usable()
+        with self._lock:
+            if self.is_ready(key):
+                return True
+            is_first = not self._session.callbacks
+            waiting = self._session.callbacks.setdefault(key, [])
+            if len(waiting) % _WAITING_MANY == _WAITING_MANY - 1:  # Some may be given up by now.
+                waiting[:] = [each for each in waiting if not getattr(each, "is_over", False)]
+            waiting.append(callback)
+            self._session.references.locate(key)
+        self._awaits()
+        if self._hooks.reader_loop is None or not self._hooks.reader_loop.sends_soon():
+            if self._hooks.on_blocked is not None or any(self._sender.unsent):
+                if send_soon is None or is_first or self._hooks.on_blocked is not None:
+                    self._sender.flush()
+                else:
+                    send_soon(self._sender)
+            if is_first:  # Else somebody reads already, until nobody awaits anything.
+                self._connection.wakeup.set()
+        return False
+
+    def call_back(self, key: Key, callback: Callable[[], None]) -> bool:
+        """Do as when_ready() does, for who reads the inbox and sends what gathers itself."""
+        with self._lock:
+            if self.is_ready(key):
+                return True
+            self._session.callbacks.setdefault(key, []).append(callback)
+            self._session.references.locate(key)
+            return False
+
+    @whole
+    def when_item(self, stream: Stream, completion: Key, callback: Callable[[], None]) -> None:
+        """Call back when a generator has an item or has ended."""
+        self._connection.check_usable()
+        with self._lock:
+            callbacks = self._session.callbacks
+            ready = stream.arrived > stream.consumed or self.is_ready(completion)
+            if not ready:
+                item = return_number(stream.number, stream.consumed + 1)
+                callbacks.setdefault(item, []).append(callback)
+                callbacks.setdefault(completion, []).append(callback)
+        if ready:
+            callback()
+        else:
+            self._awaits()
+            self._sender.flush()
+            self._connection.wakeup.set()
+
+    def _awaits(self) -> None:
+        """What runs here awaits something, and may wait for it, in whichever way."""
+        if self._hooks.on_awaited is not None:
+            if self._hooks.before_wait is not None:
+                self._hooks.before_wait()
+            self._hooks.on_awaited()
+
+    def goes_on(self) -> None:
+        """Something awaited is here, and who awaits it runs on."""
+        if self._hooks.on_resumed is not None:
+            self._hooks.on_resumed()

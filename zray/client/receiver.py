@@ -1,0 +1,364 @@
+"""Reads messages and applies them to the session, in the thread that waits for them.
+
+Handing each reply from one Python thread to another costs more than the network does, so this is
+the leader/followers pattern: the first waiting thread reads the transport itself, the others sleep
+(leader_follower.py), and a reader that has its result promotes one of them.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from zray import errors
+from zray.interrupts.reentrancy import REENTRANT
+from zray.protocol import frames, messages
+from zray.protocol.ids import task_number_of
+from zray.protocol.limits import BLOCKED_AFTER_S
+
+if TYPE_CHECKING:
+    from zray.client.connection import Connection
+    from zray.client.hooks import Hooks
+    from zray.client.requests import RequestQueue
+    from zray.client.sender import Sender
+    from zray.client.timers import Timers
+    from zray.net.zmtp import Message
+    from zray.session.reference_counter import Key
+
+_log = logging.getLogger("zray")
+_WAIT_SLICE_MS = 500
+_POLL_S = 0.001
+"""A wait with a shorter timeout is a poll."""
+_MALFORMED_LOGGED_MAX = 3
+_WORK_KINDS = frozenset((messages.RUN, messages.CALL, messages.START_ACTOR, messages.CONSUMED))
+
+
+class Receiver:
+    """The receiving side of one client."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        timers: Timers,
+        sender: Sender,
+        *,
+        requests: RequestQueue,
+        hooks: Hooks,
+    ) -> None:
+        self._connection = connection
+        self._session = connection.session
+        self._transport = connection.transport
+        self._timers = timers
+        self._sender = sender
+        self._requests = requests
+        self._hooks = hooks
+        self.reads = 0
+        """How often a waiting thread has become the reader."""
+        self.io_thread_reads = False
+
+    def wait_until(
+        self,
+        ready: Callable[[], bool],
+        timeout_s: float | None = None,
+        *,
+        first: Key | None = None,
+        only: Key | None = None,
+    ) -> bool:
+        """Flush, then receive until ready() is true or the timeout expires; return ready().
+
+        Args:
+            ready: a quick check, which the reader calls after every message.
+            timeout_s: None waits for ever.
+            first: the first of the awaited objects.
+            only: the one object that can make ready() true, if there is one. Other messages then
+                need not wake this thread.
+        """
+        if ready():
+            return True
+        connection, hooks, sender = self._connection, self._hooks, self._sender
+        if connection.closed or connection.node_died is not None or os.getpid() != connection.pid:
+            connection.check_usable()
+        # A finished object that only has to be fetched arrives without the loop's help.
+        loop = hooks.reader_loop
+        if timeout_s is None and loop is not None and first not in self._session.results:
+            loop.before_endless()
+        if (
+            connection.lock._is_owned()
+            or connection.send_lock._is_owned()
+            or (connection.read_lock._is_owned() and self._transport.was_cut_off)
+            or (self._requests.refused_reentry and connection.rpc_lock._is_owned())
+        ) and connection.is_reentered():
+            raise errors.ReentrantWaitError(REENTRANT)
+        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        try:
+            if hooks.before_wait is not None:
+                hooks.before_wait()
+            if hooks.on_blocked is None and (timeout_s is None or timeout_s >= _POLL_S):
+                if any(sender.unsent):
+                    sender.flush()
+                return self._wait(ready, deadline, only)
+            if hooks.on_blocked is not None or any(sender.unsent):
+                sender.flush()
+            return self._poll_or_block(ready, timeout_s, deadline, first, only)
+        except BaseException:
+            connection.after_interrupt()
+            raise
+
+    def wait_for_work(self, ready: Callable[[], bool], timeout_s: float | None = None) -> bool:
+        """Do as wait_until() does in an idle worker, which neither flushes nor counts as
+        blocked."""
+        return self._wait(ready, None if timeout_s is None else time.monotonic() + timeout_s)
+
+    def _poll_or_block(
+        self,
+        ready: Callable[[], bool],
+        timeout_s: float | None,
+        deadline: float | None,
+        first: Key | None,
+        only: Key | None,
+    ) -> bool:
+        """Handle a poll, and a wait in a worker, which releases its CPU if the wait lasts."""
+        if timeout_s is not None and timeout_s < _POLL_S:
+            self.read_pending()  # The deadline may pass before the first read.
+            if ready() or timeout_s == 0:
+                return ready()
+        on_blocked, blocked_after_s = self._hooks.on_blocked, self._hooks.blocked_after_s
+        if on_blocked is None:
+            return self._wait(ready, deadline, only)
+        is_queued = isinstance(first, int) and self._session.tasks.is_queued(task_number_of(first))
+        delay_s = BLOCKED_AFTER_S if blocked_after_s is None else blocked_after_s(is_queued)
+        if delay_s is None or (timeout_s is not None and timeout_s <= delay_s):
+            return self._wait(ready, deadline, only)
+        if delay_s > 0:
+            if self._wait(ready, time.monotonic() + delay_s, only):
+                return True
+        else:
+            self.read_pending()
+            if ready():
+                return True
+        on_blocked(True)
+        try:
+            return self._wait(ready, deadline, only)
+        finally:
+            on_blocked(False)
+
+    def _wait(
+        self, ready: Callable[[], bool], deadline: float | None, only: Key | None = None
+    ) -> bool:
+        followers, read_lock = self._connection.followers, self._connection.read_lock
+        try:
+            while True:
+                if read_lock.acquire(False):
+                    return self._lead(ready, deadline)
+                if self._hooks.check_interrupt is not None:
+                    self._hooks.check_interrupt()
+                if self.io_thread_reads:
+                    self._connection.wakeup.set()  # The I/O thread gives way to user threads.
+                left_s = 0.2 if deadline is None else deadline - time.monotonic()
+                if left_s <= 0:
+                    return ready()
+                followers.wait(only, min(left_s, 0.2), lambda: ready() or not read_lock.locked())
+                if ready():
+                    return True
+        finally:
+            if followers.waiting or self._hooks.reader_loop or any(self._session.served):
+                self._promote_reader()
+
+    def _promote_reader(self) -> None:
+        """Find the next reader. A follower does this too, because its leader may have left."""
+        if not (self._connection.read_lock.locked() or self._connection.followers.pass_on()):
+            if self._hooks.reader_loop is not None:
+                self._hooks.reader_loop.released()
+            else:
+                self._wake_io_thread_if_needed()
+
+    def _wake_io_thread_if_needed(self) -> None:
+        if self._hooks.reader_loop is None and any(self._session.served):
+            self._connection.wakeup.set()
+
+    def _lead(self, ready: Callable[[], bool], deadline: float | None) -> bool:
+        """Read until ready() or the deadline, then release the read lock."""
+        self.reads += 1
+        connection = self._connection
+        try:
+            while not ready():
+                if connection.closed or connection.node_died is not None:
+                    connection.check_usable()
+                if self._hooks.check_interrupt is not None:
+                    self._hooks.check_interrupt()
+                if not self._read_one(deadline):
+                    is_ready = ready()
+                    break
+            else:
+                is_ready = True
+            if self._transport.arrived:  # handle_next() flushes only after the last message.
+                self._flush_consequences()
+            return is_ready
+        except BaseException:
+            if self._session.has_unsent:
+                self._timers.arm()
+            raise
+        finally:
+            connection.read_lock.release()
+
+    def _read_one(self, deadline: float | None) -> bool:
+        """Block for one message and handle it; return False if the deadline has passed."""
+        timeout = _WAIT_SLICE_MS
+        if deadline is not None:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                return False
+            timeout = min(timeout, max(1, int(left_s * 1000)))
+        transport = self._transport
+        if self._timers.reconcile_at is None:
+            transport.timeout_s = timeout / 1000
+            if transport.look(blocking=True):
+                self._handle_next()
+            return True
+        transport.timeout_s = min(timeout, 10) / 1000
+        if transport.look(blocking=True):
+            self._handle_next()
+        self._sender.reconcile_if_due()
+        return True
+
+    def _handle_next(self) -> None:
+        """Handle the oldest message, and only then remove it from the queue.
+
+        After an interrupt the message is handled again, so the session's handlers are idempotent.
+        """
+        arrived = self._transport.arrived
+        received = arrived[0]
+        error = None
+        try:
+            self._dispatch(*received)
+        except MemoryError:
+            raise  # The message is not at fault, so it stays.
+        except Exception as first:
+            error = self._retry(received, first)
+        if arrived and arrived[0] is received:
+            arrived.popleft()
+        if not arrived and any(self._session.followed):
+            self._sender.flush()
+        if self._connection.followers.waiting:
+            self._connection.followers.news(self._session.results)
+        if error is not None:
+            raise error
+
+    def _flush_consequences(self) -> None:
+        """Send what the handled messages have released, such as tasks that waited for them."""
+        if self._session.has_unsent:
+            self._sender.flush()
+
+    def _retry(self, received: Message, first: Exception) -> Exception | None:
+        """Handle a message again: a malformed one fails twice, an interrupt is returned."""
+        arrived = self._transport.arrived
+        try:
+            if arrived and arrived[0] is received:
+                self._dispatch(*received)
+        except Exception as second:  # Another process's mistake must not fail this one's get().
+            self._log_malformed(received, second)
+            return None
+        return first
+
+    def _dispatch(self, sender: bytes, header: bytes, payloads: list[bytes]) -> None:
+        session, lock = self._session, self._connection.lock
+        try:
+            message = frames.unpack(header)
+        except errors.RemoteProtocolError:
+            session.unhandled += 1
+            return
+        if message[frames.KIND] in _WORK_KINDS:
+            if self._hooks.on_work is not None:
+                self._hooks.on_work(sender, message, payloads)
+                if session.references.news:
+                    with lock:
+                        session.after_arrival(more_follow=True)
+            return
+        lock.acquire()
+        try:
+            session.handle(sender, message, payloads)
+            if session.references.news:
+                session.after_arrival(more_follow=True)
+        except BaseException:
+            lock.mend()
+            raise
+        finally:
+            lock.release()
+        if session.lost or session.tasks.leases.turn_runs:
+            self._timers.session_changed()
+
+    def _log_malformed(self, received: Message, error: Exception) -> None:
+        self._session.unhandled += 1
+        if self._session.unhandled <= _MALFORMED_LOGGED_MAX:
+            sender, header, _payloads = received
+            name = messages.NAMES[frames.unpack(header)[frames.KIND]]
+            _log.warning(
+                "zray: refused a malformed %s of process %s: %r", name, sender.hex(), error
+            )
+
+    # -- reading without a wait ------------------------------------------------------------------
+
+    def read_pending(self, messages_max: int = 1 << 30) -> bool:
+        """Handle what has arrived, unless another thread reads; False if more may be waiting."""
+        connection = self._connection
+        if not connection.read_lock.acquire(False):
+            return True
+        try:
+            return self.read_locked(messages_max)
+        finally:
+            connection.read_lock.release()
+            if not connection.followers.pass_on():
+                self._wake_io_thread_if_needed()
+
+    def read_locked(self, messages_max: int) -> bool:
+        """Do as read_pending() does. The caller holds the read lock."""
+        for _ in range(messages_max):
+            if not self._transport.look():
+                return True
+            self._handle_next()
+        self._flush_consequences()
+        return False
+
+    def read_once(self, deadline: float) -> int:
+        """Poll the sockets once, and return how many messages were handled before the deadline.
+
+        This is for an embedding loop: unread data keeps its descriptor readable. If another thread
+        is reading, this does nothing, and that thread wakes the loop when it has finished.
+        """
+        connection, transport = self._connection, self._transport
+        if not connection.read_lock.acquire(False):
+            return 0
+        count = 0
+        try:
+            while transport.look():
+                self._handle_next()
+                count += 1
+                if not transport.arrived or time.monotonic() >= deadline:
+                    break
+            return count
+        finally:
+            connection.read_lock.release()
+            if connection.followers.waiting:
+                connection.followers.pass_on()
+
+    def read_control(self) -> None:
+        """Handle the messages on the control channel."""
+        self._connection.read_control(may_wait=self._hooks.reader_loop is None)
+
+    def drain_outbound(self, timeout_s: float, bytes_max: int = 0) -> None:
+        """Wait until at most `bytes_max` are left in the send buffers, or the timeout expires.
+
+        The thread receives meanwhile, because two processes may be waiting for each other.
+        """
+        deadline, read_lock = time.monotonic() + timeout_s, self._connection.read_lock
+        while self._transport.backlog_bytes > bytes_max and time.monotonic() < deadline:
+            if read_lock.acquire(timeout=0.01):
+                try:
+                    self._read_one(min(deadline, time.monotonic() + 0.01))
+                finally:
+                    read_lock.release()
+                    self._wake_io_thread_if_needed()
+        self._flush_consequences()

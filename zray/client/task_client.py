@@ -1,0 +1,180 @@
+"""Submits and cancels tasks: the I/O layer around session/task_submitter.py."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from zray.client.arguments import Arguments, encode_arguments, plain_arguments
+from zray.client.deferred_calls import DeferredCalls
+from zray.client.maps import MapEncoder, MapResults
+from zray.client.parts import Client
+from zray.client.slab import Slab
+from zray.interrupts.locks import whole
+from zray.net.endpoints import ipc_endpoint
+from zray.options.feasibility import infeasible
+from zray.protocol import messages, outcome
+from zray.protocol.arguments import ArgumentRecord
+from zray.protocol.cancelled import task_cancelled
+from zray.protocol.ids import number_of, owner_of, task_number_of
+from zray.protocol.limits import SLAB_PART_BYTES_MIN
+from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence, drop_returns
+from zray.serialization.exceptions import encode_exception
+from zray.session.batches import TaskBatch, TaskClass
+
+
+class TaskClient:
+    """Encodes the arguments of tasks and hands them to the session."""
+
+    def __init__(self, client: Client, slab: Slab | None, deferred: DeferredCalls) -> None:
+        self._client = client
+        self._connection = client.connection
+        self._session = client.session
+        self._lock = client.lock
+        self._sender = client.sender
+        self._hooks = client.hooks
+        self._slab = slab
+        self.after_interrupt = client.connection.after_interrupt
+        self._deferred = deferred
+        client.session.on_cancel_asked = self._on_cancel_request
+        client.session.tasks.split_values = MapResults().item
+
+    def check_resources(self, request: dict[str, int], name: str, *, actor: bool = False) -> None:
+        """Raise where no node will ever meet this request: waiting would be for ever.
+
+        Among others it waits for a node that does, and the driver is told.
+        """
+        if self._connection.welcome["in_cluster"]:
+            return
+        error = infeasible(request, self._connection.welcome["resources"], name, actor=actor)
+        if error is not None:
+            raise error
+
+    def submit(
+        self,
+        task_class: TaskClass,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        *,
+        streaming: bool = False,
+        name: str = "",
+    ) -> int:
+        """Submit one task; return the number of its first return. `name` replaces its spec's."""
+        number, lock, session = 0, self._lock, self._session
+        try:
+            call: bytes | tuple[Arguments, ArgumentRecord] | None
+            call = None if name else plain_arguments(args, kwargs, SLAB_PART_BYTES_MIN)
+            if call is None:
+                arguments = encode_arguments(self._client, args, kwargs)
+                call = arguments, arguments.place(self._client, self._slab, is_task=True, name=name)
+            lock.acquire()  # Cheaper than "with".
+            try:
+                if isinstance(call, bytes):
+                    number = session.tasks.submit(task_class, call, None)
+                else:
+                    arguments, record = call
+                    number = session.resolver.submit_task(
+                        task_class, record, arguments.ref_args, arguments.keep
+                    )
+                if streaming:
+                    session.streams.start(number)
+            except BaseException:
+                lock.mend()
+                raise
+            finally:
+                lock.release()
+            self._sender.submitted()
+            return number
+        except BaseException:
+            self.after_interrupt()
+            drop_returns(self._client, number, task_class.returns)
+            raise
+
+    @whole
+    def submit_map(
+        self, task_class: TaskClass, items: Iterable[Any], *, spread: bool = False
+    ) -> RefSequence[Any]:
+        """Submit one task for each item; with `spread`, an item is a tuple of arguments.
+
+        Raises:
+            SerializationError: an item can't be pickled. None of the tasks runs then.
+        """
+        self._connection.refuse_reentry()
+        encoder, session = MapEncoder(self._client, self._slab, spread=spread), self._session
+        if type(items) in (list, tuple, range):  # Any other sequence may compute its items.
+            encoder.add_sequence(items)
+        else:
+            encoder.add_iterable(items)
+        batches: list[TaskBatch] = []
+        for mode, count, calls, keep in encoder.chunks:
+            with self._lock:
+                batch = session.tasks.map_batch(task_class, mode, count or len(calls), keep)
+                session.resolver.submit_map(batch, calls)
+            batches.append(batch)
+            if self._hooks.on_submitted is not None:
+                self._hooks.on_submitted(-batch.first)
+        self._sender.flush()
+        return RefSequence(self._client, batches)
+
+    def stream(self, number: int) -> ObjectRefGenerator[Any]:
+        """Follow generator task ``number``."""
+        return ObjectRefGenerator(self._client, number, self._session.streams.open[number])
+
+    @whole
+    def cancel(self, ref: ObjectRef[Any], *, force: bool, recursive: bool) -> None:
+        """Ask for the end of the task or call that makes this ref."""
+        if not isinstance(ref.key, int):
+            maker, number = owner_of(ref.key), number_of(ref.key)
+            with self._lock:
+                outbox = self._session.outbox
+                outbox.connect(maker, ipc_endpoint(self._connection.directory, maker.hex()))
+                outbox.message(maker, messages.CANCEL_ASKED, number, force, recursive)
+            self._sender.flush()
+        elif not self._client.waiter.is_ready(ref.key):
+            self.cancel_number(task_number_of(ref.key), force=force, recursive=recursive)
+
+    def _on_cancel_request(self, number: int, force: bool, recursive: bool) -> None:
+        """Another process has this ref: cancel what makes it when this message is over."""
+
+        def cancel() -> None:
+            if not self._client.waiter.is_ready(number):
+                self.cancel_number(task_number_of(number), force=force, recursive=recursive)
+
+        self._deferred.add(cancel, returns=0)
+
+    @whole
+    def cancel_number(self, number: int, *, force: bool = False, recursive: bool) -> None:
+        """Ask for the end of a task or call by its number; nothing where it has ended."""
+        self._sender.flush()
+        with self._lock:
+            session = self._session
+            name = session.name_of(number)
+            error = task_cancelled(
+                f"{name} was cancelled before it began", self._connection.process, number
+            )
+            cancelled = outcome.error(encode_exception(error, where="zray.cancel"))
+            route = session.actors.by_number.get(number)
+            if route is not None and force:
+                raise ValueError(
+                    "force=True is not supported for calls of an actor: zray.kill(actor) ends it"
+                )
+            if session.cancel_unsent(number, cancelled):
+                return
+            if route is not None:
+                session.actors.cancel_sent(number, cancelled)
+                session.outbox.call(
+                    messages.CANCEL, route.process, number, 0, False, recursive, name
+                )
+            else:
+                batch = session.tasks.batch_of(number)
+                if batch is not None:
+                    session.outbox.call(
+                        messages.CANCEL,
+                        batch.target,
+                        batch.first,
+                        number - batch.first,
+                        force,
+                        recursive,
+                        name,
+                    )
+        self._sender.flush()
