@@ -46,4 +46,5 @@ class OfflineClient:
 class AllParts:
     """A base for a fake runtime that implements the methods of all its parts in one class."""
 
-    connection = sender = receiver = timers = waiter = getter = property(lambda self: self)
+    connection = sender = receiver = timers = periodic = property(lambda self: self)
+    waiter = getter = rpc = property(lambda self: self)

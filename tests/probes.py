@@ -32,7 +32,7 @@ def gcs_pid(head: TestNode | str) -> int:
 
 def node_directory() -> str:
     """Return the directory of this process's node. A zray:// driver has a node of its own."""
-    return _global_state.runtime().directory
+    return _global_state.runtime().connection.directory
 
 
 def actor_id(handle: Any) -> str:
@@ -42,7 +42,7 @@ def actor_id(handle: Any) -> str:
 
 def flush() -> None:
     """Send the submissions and reference releases that this process has buffered."""
-    _global_state.runtime().flush()
+    _global_state.runtime().sender.flush()
 
 
 def leased_workers() -> int:
@@ -70,5 +70,5 @@ def apply_memory_pressure(size_bytes: int) -> None:
     """Allocate and free store memory, which makes the workers return what they cache."""
     runtime = _global_state.runtime()
     with contextlib.suppress(ObjectStoreFullError):
-        offset = runtime.request(messages.ALLOCATE, size_bytes)[0]
-        runtime.call(messages.FREE, [offset])
+        offset = runtime.rpc.request(messages.ALLOCATE, size_bytes)[0]
+        runtime.sender.notify(messages.FREE, [offset])

@@ -45,7 +45,7 @@ class FakeRuntime(AllParts):
         self.forwarded: list[bytes] = []
         self.unsent: tuple[Any, ...] = (self.session.outbox.calls, self.session.outbox.messages)
         self.send_lock = OwnLock()
-        self.rpc = SimpleNamespace(queue=SimpleNamespace(prefetches=[]))
+        self.queue = SimpleNamespace(prefetches=[])
         self.arrivals: deque[Callable[[], object]] = deque()
         self.cancelled: list[tuple[int, bool]] = []
         self.tasks = self

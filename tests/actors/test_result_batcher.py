@@ -50,7 +50,7 @@ def test_a_stream_of_results_to_another_node_gathers_for_longer_the_longer_it_la
 
 def test_results_for_processes_of_this_node_wait_for_longer_where_they_are_many(runtime, outbound):
     """That have ended together, or were submitted together."""
-    runtime.node = node_of(NODE)
+    outbound._node = node_of(NODE)
     lingered = []
     for batches in ((10,), (10,), (20, 20), (200,), (10,)):
         for submitted in batches:
@@ -136,7 +136,7 @@ def test_steps_of_one_range_that_follow_each_other_are_one_message(runtime, outb
 
 
 def test_long_outcomes_are_payloads_of_their_own_but_for_another_node(runtime, outbound):
-    runtime.node = node_of(NODE)
+    outbound._node = node_of(NODE)
     near, far = NODE[:4] + b"call", b"far-caller"
     array = b"\x01" * 40_000
     for client in (near, far):
@@ -151,7 +151,7 @@ def test_long_outcomes_are_payloads_of_their_own_but_for_another_node(runtime, o
 
 
 def test_long_replies_are_payloads_but_for_another_node(runtime, outbound):
-    runtime.node = node_of(NODE)
+    outbound._node = node_of(NODE)
     near, far = NODE[:4] + b"call", b"far-caller"
     array = b"\x01" * 40_000
     for client in (near, far):

@@ -79,8 +79,8 @@ def test_work_may_be_taken_from_the_queue_while_another_thread_looks_through_it(
 
 def test_what_a_message_brings_is_queued_in_the_step_that_ends_the_message(queue):
     arrived = deque([b"this one", b"the next"])
-    host = SimpleNamespace(queue=queue, runtime=SimpleNamespace(inbox=SimpleNamespace()))
-    host.runtime.transport.arrived = arrived
+    host = SimpleNamespace(queue=queue, runtime=SimpleNamespace(connection=SimpleNamespace()))
+    host.runtime.connection.transport = SimpleNamespace(arrived=arrived)
     host._queue = partial(Host._queue, host)
     Host._on_message(host, CALLER, [0, CALL, 0, [[b"actor", 1, "m", 1, b""]], 0], [])
     assert [item.number for item in queue.items] == [1]

@@ -46,7 +46,7 @@ def test_errors_name_the_users_lines_alone(node):
     for number in range(3):
         with pytest.raises(TaskError) as raised:
             zray.get(zray.remote(lambda n=number: 1 // (n - n)).remote(), timeout=20)
-        assert "made_anew.py" not in str(raised.value).replace("test_closure_tasks.py", "")
+        assert "closure_tasks.py" not in str(raised.value).replace("test_closure_tasks.py", "")
 
 
 def test_they_can_be_cancelled_while_they_run(node, tmp_path):

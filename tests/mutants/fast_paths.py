@@ -15,9 +15,9 @@ _NAMES = "tests/cluster/test_task_names.py::"
 SHORT_WAYS = (
     Fault(
         "in bulk a question for spare extents overtakes one that waits for room",
-        "zray/client/rpc.py",
-        "self.ahead[:] if all(each.is_ahead for each in self._owed[:]) else []",
-        "self.ahead[:]",
+        "zray/client/requests.py",
+        "self.prefetches[:] if all(each.is_prefetch for each in self.in_flight[:]) else []",
+        "self.prefetches[:]",
         "tests/zray/client/test_buffer_pool.py",
     ),
     Fault(

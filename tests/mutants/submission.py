@@ -69,7 +69,7 @@ SUBMISSION = (
     ),
     Fault(
         "encoder: the fast path writes other bytes",
-        "zray/client/core_worker.py",
+        "zray/client/arguments.py",
         "_dumps([args, kwargs] if kwargs else args, 5)",
         "_dumps([args, kwargs], 5)",
         _ENCODER,
@@ -118,7 +118,7 @@ SUBMISSION = (
     ),
     Fault(
         "map: a computed sequence is read before it is encoded",
-        "zray/client/core_worker.py",
+        "zray/client/task_client.py",
         "if type(items) in (list, tuple, range):",
         "if hasattr(items, '__len__'):",
         "tests/cluster/test_map_sequences.py",

@@ -20,6 +20,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 from unittest.mock import patch
 
+from tests.offline import AllParts
 from tests.sim.process import ProcessExitError, Program, SimError, SimRef
 from tests.sim.values import pack, unpack, user_error
 from zray.actors import current_task
@@ -28,7 +29,8 @@ from zray.actors.methods.actor_executor import ActorRunner
 from zray.actors.replay import call_log, checkpointer, journaled_executor, recovery
 from zray.actors.replay.idempotent_calls import RepeatableCalls
 from zray.actors.work_queue import ActorStart
-from zray.client.core_worker import Runtime
+from zray.client.core_worker import JobState, Runtime
+from zray.client.hooks import Hooks
 from zray.client.task_context import Execution, Place
 from zray.protocol import outcome
 from zray.serialization import blob
@@ -170,25 +172,27 @@ class _Notes:
         return 0
 
 
-class _Runtime:
+class _Runtime(AllParts):
     """What they use of a Runtime, round a simulated worker."""
 
-    captured_group = node_died = on_life_told = None
+    node_died = None
     reads = 0
 
     def __init__(self, worker: SimWorker) -> None:
         self._worker = worker
         self.process = worker.identity
+        self.transport, self.notify = worker.peers, worker.call
         self.garbage = worker.session.references.garbage
         self.directory = worker.own_node.directory
         self.objects = SimpleNamespace(before_result=None)
-        self.lifeline_rules: dict[int, Any] = {}
-        self.before_wait = worker.send_step
+        self.actors, self.job = SimpleNamespace(call=self._call_actor), JobState()
+        self.control_handlers: dict[int, Any] = {}
+        self.hooks = Hooks(before_wait=worker.send_step)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._worker, name)
 
-    def call_actor(self, route: ActorRoute, method: str | bytes, *rest: Any) -> int:
+    def _call_actor(self, route: ActorRoute, method: str | bytes, *rest: Any) -> int:
         """Call an actor with numbers and names for arguments."""
         return call_rows(self._worker, route, method, *rest)
 
@@ -201,7 +205,7 @@ class SimWorkplace(Workplace):
         self.worker = worker
         runtime = _Runtime(worker)
         self.runtime = cast("Runtime", runtime)
-        self.lifeline_rules = runtime.lifeline_rules
+        self.control_handlers = runtime.control_handlers
         self.notes = cast("Any", _Notes(worker))
         self.queue = worker.queue
         self.order = threading.Lock()
@@ -299,7 +303,7 @@ class SimWorkplace(Workplace):
 
 
 def call_rows(process: SimRuntime, route: ActorRoute, method: str | bytes, *rest: Any) -> int:
-    """Do as Runtime.call_actor() does, with numbers and names for arguments."""
+    """Do as ActorClient.call() does, with numbers and names for arguments."""
     returns, args, _kwargs, retries, keep = rest
     session = process.session
     number = session.tasks.take_numbers()

@@ -247,7 +247,7 @@ class SimRuntime(SimProcess):
             yield from self.wait_until(lambda: stream.arrived > stream.consumed)
 
     def cancel(self, ref: SimRef, *, force: bool) -> None:
-        """Runtime.cancel()."""
+        """TaskClient.cancel()."""
         number = ref.key
         if not isinstance(number, int) or self.ready(number):
             return
@@ -270,7 +270,7 @@ class SimRuntime(SimProcess):
     def create_actor(
         self, script: dict[str, Any], arguments: list[SimRef], options: dict[str, Any]
     ) -> Program:
-        """Runtime.create_actor()."""
+        """ActorClient.create()."""
         record, slots, keep = yield from self._arguments(script, arguments)
         details = {
             "class": "A",
@@ -310,7 +310,7 @@ class SimRuntime(SimProcess):
         return SimHandle(ref, route)
 
     def _create_named(self, route: ActorRoute, number: int, creation: tuple[Any, ...]) -> Program:
-        """Runtime._create_named()."""
+        """ActorClient._create_named()."""
         try:
             yield from self.request(*creation)
         except SimError:
@@ -322,12 +322,12 @@ class SimRuntime(SimProcess):
         """The handle of a living actor of this name, None where there is none."""
         number = self.session.tasks.take_numbers()
         self.references.created(number)
-        answer = SimRef(self, number)  # Runtime.held_answer().
+        answer = SimRef(self, number)  # ActorClient.held_answer().
         found = yield from self.request(messages.NAMED_ACTOR, name, "", answer.id)
         return None if found is None else self.handle(found[0])
 
     def kill_actor(self, actor: bytes, *, no_restart: bool) -> Program:
-        """Runtime.kill_actor()."""
+        """ActorClient.kill()."""
         calls = self.session.actors
         lives = yield from self.request(messages.KILL_ACTOR, actor, no_restart)
         if no_restart:
@@ -357,7 +357,7 @@ class SimRuntime(SimProcess):
         retries: int = 0,
         returns: int = 1,
     ) -> Program:
-        """Runtime.call_actor()."""
+        """ActorClient.call()."""
         record, slots, keep = yield from self._arguments(script, arguments)
         session, route = self.session, handle.route
         number = session.tasks.take_numbers()

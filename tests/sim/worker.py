@@ -26,7 +26,8 @@ from tests.sim.values import pack, unpack, user_error
 from zray.actors.methods.incarnations import Lives
 from zray.actors.result_batcher import Outbound
 from zray.actors.work_queue import ActorCall, ActorEnd, ActorStart, TaskClass, TaskRange, WorkQueue
-from zray.client.core_worker import STREAMING, Runtime
+from zray.client.actor_client import STREAMING
+from zray.client.core_worker import Runtime
 from zray.protocol import frames, messages, outcome
 from zray.protocol.arguments import unpack_record
 from zray.protocol.ids import node_of, object_id, return_number, task_number_of
@@ -82,7 +83,8 @@ class SimWorker(SimRuntime):
         self.lock = threading.RLock()
         self.node = node_of(identity)  # What leaves asks for it.
         self.unsent: tuple[Any, ...] = ()
-        self.questions = SimpleNamespace(ahead=[])
+        self.connection = self.sender = self  # The result batcher takes this for its runtime.
+        self.rpc = SimpleNamespace(queue=SimpleNamespace(prefetches=[]))
         self.forwarded: list[bytes] = []
         self.outbound = Outbound(cast(Runtime, self))
         self.classes: dict[tuple[bytes, int], TaskClass] = {}
@@ -247,8 +249,8 @@ class SimWorker(SimRuntime):
                 self.call(messages.ACTOR_KILLED, end.actor, end.incarnation)
             else:
                 self.queue.items.append(end)
-        elif self.place is not None and kind in self.place.lifeline_rules:
-            self.place.lifeline_rules[kind](*message[frames.FIELDS])
+        elif self.place is not None and kind in self.place.control_handlers:
+            self.place.control_handlers[kind](*message[frames.FIELDS])
         else:
             super().on_lifeline(message)
 

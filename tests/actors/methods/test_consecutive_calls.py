@@ -29,7 +29,7 @@ class Log:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         runtime: Any = FakeRuntime()
-        runtime.knows, runtime.node = lambda _peer: True, NODE[:4] + bytes(4)
+        runtime.transport.knows, runtime.node = lambda _peer: True, NODE[:4] + bytes(4)
         self.workplace = workplace_of(runtime)
         self.runner = ActorRunner(self.workplace)
         self.instance = Instance(ActorStart([ACTOR, 0, b"class", DETAILS, b"", (CALLER, "")]))

@@ -57,7 +57,7 @@ class Runner:
         outbound = SimpleNamespace(unsent=False)
         self.workplace = SimpleNamespace(
             outbound=outbound,
-            runtime=SimpleNamespace(flush=self._flush),
+            runtime=SimpleNamespace(sender=SimpleNamespace(flush=self._flush)),
             linger=self._linger,
             shared=False,
         )

@@ -31,9 +31,9 @@ def busy_host(told: list[tuple[int, int]]) -> Any:
         node=NODE,
         process=ME,
         read_pending=lambda: True,
-        peers=SimpleNamespace(knows=lambda _peer: True),
-        inbox=SimpleNamespace(arrived=[None]),
+        transport=SimpleNamespace(knows=lambda _peer: True, arrived=[None]),
     )
+    host.runtime.connection = host.runtime.sender = host.runtime.receiver = host.runtime
     return host
 
 

@@ -11,6 +11,7 @@ from collections import deque
 from typing import Any
 
 from tests.argument_records import record
+from tests.offline import AllParts
 from zray.actors.tasks.prefetch import Prefetch
 from zray.protocol import outcome
 from zray.protocol.purposes import Purpose
@@ -29,7 +30,7 @@ class References:
         self.held.append(key)
 
 
-class Runtime:
+class Runtime(AllParts):
     """What Prefetch sees of a runtime."""
 
     def __init__(self) -> None:

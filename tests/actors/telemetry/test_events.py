@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import msgpack
 import pytest
 
+from tests.offline import AllParts
 from zray.actors.telemetry.events import CALL, TASK, EventBuffer, Events, Stretch
 from zray.client.lineage_reporter import Origins
 from zray.protocol import messages
@@ -127,7 +128,7 @@ def test_a_stretch_without_a_call_is_no_row(buffer):
     assert buffer.take() == ([], 0)
 
 
-class Runtime:
+class Runtime(AllParts):
     """Keeps what it is told."""
 
     process = b"worker--"
@@ -135,14 +136,13 @@ class Runtime:
     def __init__(self):
         self.sent = []
         self.due = []
-        self.on_due = None
-        self.origins = Origins(self)
-        self.tell_notes = self.origins.send
+        self.lineage = Origins(self, self)
+        self.send_reports = self.lineage.send
 
-    def call(self, kind, *fields):
+    def notify(self, kind, *fields):
         self.sent.append((kind, *fields))
 
-    def due_in(self, seconds):
+    def report_in(self, seconds):
         self.due.append(seconds)
 
 
@@ -158,11 +158,11 @@ def test_events_are_sent_half_a_second_after_the_first_of_them(runtime):
     ran(events)
     assert runtime.due == [EVENTS_LINGER_S]
     assert not runtime.sent
-    runtime.on_due()
+    events.send()
     ((kind, packed, tally, question),) = runtime.sent
     assert (kind, tally[0], question) == (messages.EVENTS, 0, None)
     assert len(msgpack.unpackb(packed)) == 2
-    runtime.on_due()
+    events.send()
     assert len(runtime.sent) == 1
 
 

@@ -97,10 +97,10 @@ def test_sums_by_function():
 def events():
     sent = []
     runtime = SimpleNamespace(
-        process=b"worker--",
-        tell_notes=lambda: None,
-        call=lambda kind, *fields: sent.append((kind, *fields)),
-        due_in=lambda _seconds: None,
+        connection=SimpleNamespace(process=b"worker--"),
+        send_reports=lambda: None,
+        sender=SimpleNamespace(notify=lambda kind, *fields: sent.append((kind, *fields))),
+        timers=SimpleNamespace(report_in=lambda _seconds: None),
         sent=sent,
     )
     return Events(runtime), runtime

@@ -23,12 +23,12 @@ ONE, OTHER = b"worker-1", b"worker-2"
 def client():
     sent, due = [], []
     return SimpleNamespace(
-        sent=sent, due=due, due_in=due.append, call=lambda _kind, rows: sent.append(rows)
+        sent=sent, due=due, report_in=due.append, notify=lambda _kind, rows: sent.append(rows)
     )
 
 
 def test_changes_gather_and_leave_as_what_was_added(client):
-    metrics = Metrics(client)
+    metrics = Metrics(client, client)
     for value in (1.0, 2.0):
         metrics.count("seen", "text", {"kind": "a"}, value)
         metrics.set("last", "", {}, value)
@@ -48,13 +48,13 @@ def test_changes_gather_and_leave_as_what_was_added(client):
 
 
 def test_a_finalizer_that_counts_in_the_middle_of_it_blocks_nobody(client):
-    metrics = Metrics(client)
+    metrics = Metrics(client, client)
 
     def collected(_seconds):
-        client.due_in = client.due.append
+        client.report_in = client.due.append
         metrics.count("gone", "", {}, 1.0)
 
-    client.due_in = collected
+    client.report_in = collected
     counting = threading.Thread(target=metrics.count, args=("seen", "", {}, 2.0), daemon=True)
     counting.start()
     counting.join(10)
@@ -65,7 +65,7 @@ def test_a_finalizer_that_counts_in_the_middle_of_it_blocks_nobody(client):
 
 
 def test_texts_without_end_and_names_of_files_are_made_to_fit(client):
-    metrics = Metrics(client)
+    metrics = Metrics(client, client)
     metrics.count("seen", "text" * 500, {"file": "\udcff" * 900}, 1.0)
     metrics.send()
     (rows,) = client.sent

@@ -22,7 +22,7 @@ def test_a_map_dropped_before_it_is_done_leaves_nothing(tmp_path):
     def holds_nothing():
         gc.collect()  # An error that a test has caught keeps what stood beside its get.
         zray.get(double.remote(0))
-        current.flush()
+        current.sender.flush()
         return not current.session.results and not current.session.tasks.batches
 
     wait_until(holds_nothing)

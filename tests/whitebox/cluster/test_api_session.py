@@ -75,7 +75,7 @@ def test_shutdown_ends_the_waits_of_other_threads_with_a_typed_error():
     threads = [threading.Thread(target=wait) for _ in range(3)]
     for thread in threads:
         thread.start()
-    wait_until(lambda: ref.client.io_lock.locked())
+    wait_until(lambda: ref.client.connection.read_lock.locked())
     zray.shutdown()
     for thread in threads:
         thread.join(10)

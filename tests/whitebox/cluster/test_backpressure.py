@@ -71,9 +71,9 @@ def test_an_actor_begins_nothing_more_for_a_caller_who_does_not_read(kind, tmp_p
     maker = MAKERS[kind].options(**options).remote()
     zray.get(maker.make.remote(0, os.devnull), timeout=20)
     client = _global_state.runtime()
-    with client.io_lock:  # As if this process were stopped.
+    with client.connection.read_lock:  # As if this process were stopped.
         refs = [maker.make.remote(index, path) for index in range(COUNT)]
-        client.flush()
+        client.sender.flush()
         wait_until(lambda: count(path) * SIZE > LIMIT, 20)
         seen = [-1]
         wait_until(lambda: seen.append(count(path)) or seen[-1] == seen[-2], 20, interval_s=0.1)
@@ -94,7 +94,7 @@ def test_a_worker_begins_no_more_of_a_map_for_a_caller_who_does_not_read(tmp_pat
         return bytes([index % 256]) * SIZE
 
     client = _global_state.runtime()
-    with client.io_lock:
+    with client.connection.read_lock:
         refs = zray.remote(make).map(range(COUNT))
         wait_until(lambda: count(path) * SIZE > LIMIT, 20)
         seen = [-1]

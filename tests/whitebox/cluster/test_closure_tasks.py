@@ -4,7 +4,7 @@ import threading
 
 import zray
 from zray import _global_state, remote_function
-from zray.client.core_worker import Runtime
+from zray.client.function_table import FunctionTable
 
 
 def test_each_gives_what_it_captured_and_the_node_knows_one_function(node):
@@ -20,7 +20,7 @@ def test_two_threads_may_make_the_first_call_at_once(node, monkeypatch):
     """One sends the function alone, the other as one of many while the first declares its own."""
     number, refs = 5, []
     add = zray.remote(lambda x: x + number)
-    export, pack = Runtime.export, remote_function.packed_spec
+    export, pack = FunctionTable.export, remote_function.packed_spec
     other_sends, is_sent = threading.Event(), threading.Event()
     other = threading.Thread(target=lambda: refs.append(add.remote(1)))
 
@@ -39,7 +39,7 @@ def test_two_threads_may_make_the_first_call_at_once(node, monkeypatch):
             other.join(20)
         return pack(spec)
 
-    monkeypatch.setattr(Runtime, "export", send)
+    monkeypatch.setattr(FunctionTable, "export", send)
     monkeypatch.setattr(remote_function, "packed_spec", go_on)
     refs.append(add.remote(2))
     assert zray.get([*refs, add.remote(3)], timeout=20) == [6, 7, 8]

@@ -25,7 +25,7 @@ STEPS = [
             "zray.store.journal:Journal.append",
             "zray.store.journal:Journal.start_at",
             "zray.actors.result_batcher:Outbound._messages",
-            "zray.client.sender:Sender.flush",
+            "zray.client.sender:Sender._send_outbox",
             "zray.net.direct_transport:Edges.send",
         )
     ),

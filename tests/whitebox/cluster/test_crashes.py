@@ -46,7 +46,7 @@ def test_a_worker_killed_in_the_midst_of_a_put_gives_its_extent_back(own_node):
         from zray import _global_state
         from zray.protocol import messages
 
-        _global_state.runtime().request(messages.ALLOCATE, 50_000_000)
+        _global_state.runtime().rpc.request(messages.ALLOCATE, 50_000_000)
         os.kill(os.getpid(), signal.SIGKILL)
 
     with pytest.raises(WorkerCrashedError):

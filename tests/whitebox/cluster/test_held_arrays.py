@@ -36,7 +36,7 @@ ENDS = {
     "shutdown": "zray.shutdown(); check()",
     "atexit": "",
     "dropped by the node": """
-        zray._global_state.runtime().lifeline.socket.shutdown(socket.SHUT_WR)
+        zray._global_state.runtime().connection.control.socket.shutdown(socket.SHUT_WR)
         check()
     """,
     "child outlives the session": """

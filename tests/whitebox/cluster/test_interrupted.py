@@ -195,8 +195,8 @@ def test_a_finalizer_may_need_store_memory_while_its_thread_talks_to_the_node(ec
 
     def finalizer() -> None:
         if (
-            zray._global_state.runtime().calls.unsent
-            or zray._global_state.runtime().questions.lock.is_mine
+            zray._global_state.runtime().connection.rpc_stream.unsent
+            or zray._global_state.runtime().connection.rpc_lock.is_mine
         ):
             sent.append(send(fresh(len(sent))))
 
@@ -313,7 +313,7 @@ def test_the_handler_of_a_signal_may_wait_for_zray_while_the_program_waits_too(e
 
     def send() -> None:
         # In the midst of zray's own work the handler would be told that it can't wait.
-        wait_until(_global_state.runtime().io_lock.locked)
+        wait_until(_global_state.runtime().connection.read_lock.locked)
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
 
     before = signal.signal(signal.SIGUSR1, handler)

@@ -29,7 +29,9 @@ def test_what_an_interrupted_call_would_have_returned_is_not_kept(call):
     """Also memory that the node has given while nobody was left to take it."""
     for warm in (False, True):
         for place in places_of(call):
-            if place[0].endswith(("remote_function.py", "refs.py", "tasks.py", "batches.py")):
+            if place[0].endswith(
+                ("remote_function.py", "refs.py", "task_submitter.py", "batches.py")
+            ):
                 continue  # A few lines between a task and its ref.
             if not warm:
                 probes.release_cached_memory()

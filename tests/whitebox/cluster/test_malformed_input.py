@@ -210,7 +210,7 @@ def test_a_connection_that_says_anything_but_a_right_hello_is_closed_and_counted
 
 def test_a_process_whose_id_is_of_another_node_is_refused(node):
     """Its home would be told of its objects, and its messages would go to that node."""
-    before, own = malformed(), _global_state.runtime().node
+    before, own = malformed(), _global_state.runtime().connection.node
     neighbour = own[:3] + bytes((own[3] ^ 1,)) + ID[:4]
     for identity in (bytes(4) + ID[:4], neighbour, own):
         for role in ("driver", "observer", "worker", "calls"):
@@ -227,7 +227,7 @@ def test_nobody_takes_the_place_of_a_process_that_is_here(node, member):
     for identity, role in [
         (member.identity, "driver"),
         (member.identity, "calls"),
-        (_global_state.runtime().process, "driver"),
+        (_global_state.runtime().connection.process, "driver"),
         (member.identity, "worker"),
     ]:
         with connect(node) as sock:
@@ -576,7 +576,10 @@ def test_a_member_cannot_touch_extents_and_objects_of_others(node, member):
 
 
 def inboxes() -> list[str]:
-    return [_global_state.runtime().process.hex(), *(row["worker"] for row in ask("workers"))]
+    return [
+        _global_state.runtime().connection.process.hex(),
+        *(row["worker"] for row in ask("workers")),
+    ]
 
 
 def test_garbage_of_a_member_at_a_drivers_and_a_workers_edge_is_counted_not_obeyed(node, member):
@@ -647,15 +650,21 @@ def test_results_of_a_stranger_are_not_believed(node, tmp_path):
     ref = wait_for.remote(go)
     header, payload = results_of(ref.key, trap)
     worker = bytes.fromhex(ask("workers")[0]["worker"])
-    before = runtime.inbox.malformed
+    before = runtime.connection.transport.malformed
     context = node_sockets.new_context()
     strangers = []
-    for identity in (runtime.node, worker, runtime.process, os.urandom(8), os.urandom(72)):
+    for identity in (
+        runtime.connection.node,
+        worker,
+        runtime.connection.process,
+        os.urandom(8),
+        os.urandom(72),
+    ):
         strangers.append(node_sockets.Peers(context, identity))
-        strangers[-1].connect(b"driver", runtime.inbox.endpoint + EDGE_SUFFIX)
+        strangers[-1].connect(b"driver", runtime.connection.transport.endpoint + EDGE_SUFFIX)
         strangers[-1].send(b"driver", header, [payload])
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
-        sock.connect(os.path.join(node["directory"], runtime.process.hex() + ".e"))
+        sock.connect(os.path.join(node["directory"], runtime.connection.process.hex() + ".e"))
         greeting = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
         identity = b"\x05READY\x08Identity" + struct.pack(">I", 8) + worker
         sock.sendall(greeting + framed_by_zmtp(4, identity))
@@ -666,7 +675,7 @@ def test_results_of_a_stranger_are_not_believed(node, tmp_path):
             ready, _pending = zray.wait([ref], timeout=0.05)
             assert not ready
             # ZeroMQ's sockets come again when they are sent away.
-            return runtime.inbox.malformed >= before + len(strangers) + 1
+            return runtime.connection.transport.malformed >= before + len(strangers) + 1
 
         wait_until(refused)
     open(go, "w").close()
@@ -681,7 +690,7 @@ def test_nobody_speaks_to_the_node_in_the_name_of_another(node, member):
     before = malformed()
     context = node_sockets.new_context()
     strangers = []
-    for identity in (member.identity, _global_state.runtime().process):
+    for identity in (member.identity, _global_state.runtime().connection.process):
         strangers.append(node_sockets.Peers(context, identity))
         strangers[-1].connect(b"node", member.welcome["endpoint"])
         for _ in range(3):

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.usefixtures("node")
 
 @zray.remote
 def read(refs, more=None):
-    were_here = all(ref.client.is_ready(ref.key) for ref in refs)
+    were_here = all(ref.client.waiter.is_ready(ref.key) for ref in refs)
     return were_here, zray.get(refs), more
 
 

@@ -23,14 +23,14 @@ def at_sign(sign):
 def patiences(counter, signs):
     """Return what was known of each wait: of calls of an actor, then of queued tasks."""
     runtime, known = zray._global_state.runtime(), []
-    patience = runtime.patience_s
+    patience = runtime.hooks.blocked_after_s
 
     def noted(queued):
         known.append(queued)
         (signs / str(len(known))).touch()  # No task ends before it is waited for.
         return patience(queued)
 
-    runtime.patience_s = noted
+    runtime.hooks.blocked_after_s = noted
     try:
         for _ in range(5):
             zray.get(counter.add.remote())
@@ -38,7 +38,7 @@ def patiences(counter, signs):
         zray.get(at_sign.options(num_cpus=0).remote(signs / str(len(known) + 1)))
         return known
     finally:
-        runtime.patience_s = patience
+        runtime.hooks.blocked_after_s = patience
 
 
 @pytest.mark.node(num_cpus=2)
@@ -54,7 +54,7 @@ def test_only_who_waits_for_a_queued_task_lends_its_cpu_at_once(node, tmp_path):
 @zray.remote(num_cpus=0)
 class Caller:
     def patience(self, queued):
-        return zray._global_state.runtime().patience_s(queued)
+        return zray._global_state.runtime().hooks.blocked_after_s(queued)
 
 
 def test_an_actor_without_a_cpu_never_reports_that_it_waits(node):

@@ -16,7 +16,7 @@ from zray.errors import ReplayError
 def test_a_journal_ends_with_its_actor(node):
     log = Log.remote()
     zray.get(log.add.remote("me", 1), timeout=20)
-    journal = Path(_global_state.runtime().directory, f"{log._actor_id.hex()}.journal")
+    journal = Path(_global_state.runtime().connection.directory, f"{log._actor_id.hex()}.journal")
     assert journal.exists()
     zray.kill(log)
     wait_until(lambda: not journal.exists())
@@ -26,7 +26,7 @@ def test_a_damaged_journal_is_no_state_to_go_on_from(node):
     log = Log.remote()
     pid = pid_of(log)
     zray.get([log.add.remote("me", number) for number in range(10)], timeout=20)
-    path = Path(_global_state.runtime().directory, f"{log._actor_id.hex()}.journal")
+    path = Path(_global_state.runtime().connection.directory, f"{log._actor_id.hex()}.journal")
     content = path.read_bytes()
     path.write_bytes(content.replace(b"me", b"ME"))
     os.kill(pid, signal.SIGKILL)

@@ -22,7 +22,7 @@ def test_the_end_of_one_is_nothing_to_the_others(node):
     with pytest.raises(ActorDiedError, match="exit_actor"):
         zray.get(leaves.leave.remote(), timeout=20)
     assert zray.get([stays.add.remote(), stays.pid.remote()], timeout=20) == [0, pid]
-    journals = Path(_global_state.runtime().directory)
+    journals = Path(_global_state.runtime().connection.directory)
     wait_until(lambda: len(list(journals.glob("*.journal"))) == 1)
     wait_until(lambda: zray.get(stays.__ray_call__.remote(count_open), timeout=20) == 1)
 

@@ -81,8 +81,8 @@ class RecordedValues(Values):
 def runtime(node):
     """Return a driver whose node has the functions and classes of the recorded program."""
     for identity, code in FIXTURE["code"].items():
-        _global_state.runtime().put_code(identity, code)
-    _global_state.runtime().flush()
+        _global_state.runtime().functions.put(identity, code)
+    _global_state.runtime().sender.flush()
     return _global_state.runtime()
 
 

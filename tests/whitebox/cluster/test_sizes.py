@@ -15,5 +15,5 @@ pytestmark = pytest.mark.usefixtures("node")
 def test_a_request_that_nobody_measured_is_refused_before_it_is_sent() -> None:
     runtime = zray._global_state.runtime()
     with pytest.raises(zray.exceptions.LocalProtocolError, match="INSPECT has"):
-        runtime.request(messages.INSPECT, "x" * CHANNEL_MESSAGE_BYTES_MAX, {})
+        runtime.rpc.request(messages.INSPECT, "x" * CHANNEL_MESSAGE_BYTES_MAX, {})
     assert zray.get(task.remote(), timeout=20) == 1

@@ -13,7 +13,7 @@ def test_a_flood_is_bounded_and_what_is_left_out_is_counted():
     class Flooded(Calls):
         def shrink(self, rows_max):
             # So that a few calls are a flood on the slowest machine.
-            buffer = zray._global_state.runtime().on_due.__self__.buffer
+            buffer = zray._global_state.runtime().hooks.on_work.__self__.workplace.events.buffer
             buffer._rows_max = buffer._crowded = rows_max
 
     actor = zray.remote(Flooded).remote()

@@ -62,7 +62,7 @@ def _rebuild(padding, inside):
 
 def _is_inside():
     runtime = _global_state.runtime()
-    return runtime.lock._is_owned() or runtime.io_lock._is_owned()
+    return runtime.lock._is_owned() or runtime.connection.read_lock._is_owned()
 
 
 @pytest.mark.parametrize("padding", [0, 20_000, 400_000])

@@ -10,8 +10,9 @@ import pytest
 import zray
 from tests.cluster.programs import double, echo, wait_for
 from tests.waiting import wait_until
-from zray.client.connection import Client
-from zray.client.core_worker import Runtime
+from zray.client.object_waiter import ObjectWaiter
+from zray.client.receiver import Receiver
+from zray.client.sender import Sender
 
 pytestmark = pytest.mark.usefixtures("node")
 COUNT = 500
@@ -43,9 +44,9 @@ class Counted:
 
 def test_waits_for_one_of_many_that_have_arrived_ask_the_kernel_nothing(arrived, monkeypatch):
     """Each wait sent and read what there was: n system calls and a look at n refs for each."""
-    waits = Counted(monkeypatch, Client, "wait_until")
-    flushes = Counted(monkeypatch, Client, "flush")
-    looks = Counted(monkeypatch, Runtime, "is_ready")
+    waits = Counted(monkeypatch, Receiver, "wait_until")
+    flushes = Counted(monkeypatch, Sender, "flush")
+    looks = Counted(monkeypatch, ObjectWaiter, "is_ready")
     order, rest = [], list(arrived)
     while rest:
         (ready,), rest = zray.wait(rest)
@@ -59,8 +60,8 @@ def test_a_wait_for_the_last_of_many_does_not_look_at_all_for_every_message(
     arrived, monkeypatch, tmp_path
 ):
     late = wait_for.remote(str(tmp_path / "go"))
-    looks = Counted(monkeypatch, Runtime, "is_ready")
-    reads = Counted(monkeypatch, Client, "_read_one")
+    looks = Counted(monkeypatch, ObjectWaiter, "is_ready")
+    reads = Counted(monkeypatch, Receiver, "_read_one")
     got = []
 
     def others() -> None:
@@ -81,7 +82,7 @@ def test_a_wait_for_the_last_of_many_does_not_look_at_all_for_every_message(
 
 def test_a_wait_that_only_looks_returns_at_once_with_what_is_there(arrived, tmp_path, monkeypatch):
     late = wait_for.remote(str(tmp_path / "go"))
-    reads = Counted(monkeypatch, Client, "_read_one")
+    reads = Counted(monkeypatch, Receiver, "_read_one")
     ready, rest = zray.wait([late, *arrived], num_returns=COUNT + 1, timeout=0)
     assert (ready, rest) == (arrived, [late])
     assert reads.calls == 0, "nothing blocked"

@@ -19,14 +19,14 @@ def test_a_worker_that_is_told_to_retire_before_its_task_is_cleaned_up_stays(tmp
     class SlowLog(io.StringIO):
         def __del__(self):
             # The worker drops this stream after it has sent the task's result.
-            _global_state.runtime().flush()
+            _global_state.runtime().sender.flush()
             wait_until(lambda: self.worker.exiting, 10)
             may_end.touch()
 
     @ray.remote(max_calls=1)
     def outer():
         sys.stdout = SlowLog()
-        sys.stdout.worker = _global_state.runtime().worker_message.__self__.workplace
+        sys.stdout.worker = _global_state.runtime().hooks.on_work.__self__.workplace
         return [inner.remote()]
 
     (ref,) = ray.get(outer.remote(), timeout=20)

@@ -8,8 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.memory_runtime import MemoryRuntime
-from zray.client.arguments import encode_arguments
-from zray.client.core_worker import _plain_call
+from zray.client.arguments import encode_arguments, plain_arguments
 from zray.errors import SerializationError
 from zray.protocol.limits import INLINE_BYTES_MAX, SLAB_PART_BYTES_MAX, SLAB_PART_BYTES_MIN
 
@@ -134,11 +133,11 @@ plain = st.one_of(
 @given(st.lists(plain, max_size=5), st.dictionaries(st.text(), plain, max_size=3), st.booleans())
 def test_the_fast_path_gives_the_bytes_of_the_general_path(args, kwargs, is_task):
     args = (*args, *args[:1])
-    fast = _plain_call(args, kwargs, SLAB_PART_BYTES_MIN if is_task else INLINE_BYTES_MAX)
+    fast = plain_arguments(args, kwargs, SLAB_PART_BYTES_MIN if is_task else INLINE_BYTES_MAX)
     general = placed(MemoryRuntime(), args, kwargs, is_task=is_task)
     assert fast == (general.pack() if isinstance(general.values, bytes) else None)
 
 
 @pytest.mark.parametrize("value", [[1], np.float64(1), type("Text", (str,), {})(), bytearray()])
 def test_the_fast_path_declines_other_types(value):
-    assert _plain_call((value,), {}, 1000) is _plain_call((), {"key": value}, 1000) is None
+    assert plain_arguments((value,), {}, 1000) is plain_arguments((), {"key": value}, 1000) is None

@@ -14,10 +14,11 @@ from typing import Any, cast
 
 import pytest
 
+from tests.offline import AllParts
 from zray.client.asyncio_futures import awaited
 
 
-class Client:
+class Client(AllParts):
     """One whose outcomes come when come() is called."""
 
     def __init__(self) -> None:
@@ -48,7 +49,7 @@ class Client:
 
     def goes_on(self) -> None: ...
 
-    def send_unsent(self) -> None:
+    def flush_submissions(self) -> None:
         self.flushes += 1
 
     def heard(self, key: int) -> None:

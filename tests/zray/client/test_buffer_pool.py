@@ -161,7 +161,7 @@ def test_who_looks_for_an_idle_extent_keeps_what_it_has_taken(node: Node) -> Non
     assert {taken[0], found[0]} == {0, SIZE} == set(extents._taken)
     assert extents.take_idle(SIZE) is None
     assert set(extents._taken) == {0, SIZE}
-    assert node.questions.ahead, "the node is asked for more"
+    assert node.rpc.queue.prefetches, "the node is asked for more"
 
 
 def test_nothing_is_asked_ahead_while_another_thread_waits_for_room(node: Node) -> None:

@@ -18,14 +18,14 @@ from zray.protocol.limits import PROCESS_STATE_BYTES_MAX
 def asked(session, about=None):
     said = []
     runtime = SimpleNamespace(
-        lifeline_rules={},
+        connection=SimpleNamespace(control_handlers={}),
         lock=threading.RLock(),
         session=session,
-        call=lambda *fields: said.append(fields),
-        origins=SimpleNamespace(send=lambda: None),
+        sender=SimpleNamespace(notify=lambda *fields: said.append(fields)),
+        lineage=SimpleNamespace(send=lambda: None),
     )
     install(runtime)
-    runtime.lifeline_rules[messages.STATE_WANTED](7, about)
+    runtime.connection.control_handlers[messages.STATE_WANTED](7, about)
     ((kind, question, state),) = said
     assert (kind, question) == (messages.STATE, 7)
     return state

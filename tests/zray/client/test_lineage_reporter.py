@@ -26,10 +26,10 @@ class Client:
         self.sent: list[list[Any]] = []
         self.dropped = 0
 
-    def due_in(self, seconds: float) -> None:
+    def report_in(self, seconds: float) -> None:
         self.due.append(seconds)
 
-    def call(self, kind: int, *fields: Any) -> None:
+    def notify(self, kind: int, *fields: Any) -> None:
         assert kind == messages.ORIGINS
         packed, dropped = fields
         self.sent += unpackb(packed)
@@ -48,7 +48,7 @@ def client() -> Client:
 
 @pytest.fixture
 def origins(client: Client) -> Origins:
-    return Origins(client)
+    return Origins(client, client)
 
 
 def test_they_leave_together_half_a_second_after_the_first(

@@ -10,15 +10,17 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
+from tests.offline import AllParts
+from zray.client.hooks import Hooks
 from zray.client.thread_futures import future_of
 
 
-class Client:
+class Client(AllParts):
     """One that counts when it sends, and whose outcomes come when it does."""
 
     def __init__(self) -> None:
-        self.loop = None
-        self.background = self
+        self.hooks = Hooks()
+        self._timers = self
         self.armed = self.sent = 0
         self.waiting: list[Callable[[], None]] = []
 
@@ -32,7 +34,7 @@ class Client:
     def arm(self) -> None:
         self.armed += 1
 
-    def send_unsent(self) -> None:
+    def flush_submissions(self) -> None:
         self.sent += 1
         waiting, self.waiting = self.waiting, []
         for callback in waiting:

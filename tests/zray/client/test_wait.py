@@ -16,7 +16,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from zray.client.get import Gets
+from tests.offline import AllParts
+from zray.api import _split_ready
 from zray.client.wait import Arrivals, split
 from zray.protocol import frames, messages, outcome
 from zray.protocol.specs import TaskSpec
@@ -43,7 +44,7 @@ class Looks(dict[Key, bytes]):
         return super().get(key, default)
 
 
-class Client:
+class Client(AllParts):
     """A session to which the messages of ``inbox`` come one at a time, while somebody waits."""
 
     def __init__(self) -> None:
@@ -217,7 +218,7 @@ def test_a_short_look_at_a_few_refs_finds_what_a_long_one_does(
     _arrive(client, refs[1:12:2])
     while client.inbox:
         client.read()
-    found = Gets.split_ready(client, list(refs), num_returns)
+    found = _split_ready(client, list(refs), num_returns)
     assert found == split(client, list(refs), _keys(refs), [], num_returns, None)
 
 
@@ -234,8 +235,8 @@ def test_a_short_look_leaves_alone_what_takes_a_long_one(client: Any) -> None:
         ([ended, refs[0]], 1),
     ):
         before = list(given)
-        assert Gets.split_ready(client, given, num_returns) is None
+        assert _split_ready(client, given, num_returns) is None
         assert given == before
     client.results[refs[0].key] = outcome.ELSEWHERE_OUTCOME
-    assert Gets.split_ready(client, list(refs), 1) == ([refs[1]], [refs[0], *refs[2:]])
+    assert _split_ready(client, list(refs), 1) == ([refs[1]], [refs[0], *refs[2:]])
     client.results[refs[0].key] = VALUE

@@ -115,7 +115,7 @@ def test_a_mailbox_takes_nothing_of_another_user(folder: Path) -> None:
 
 def test_a_node_s_sockets_lie_in_a_folder_of_its_user_alone() -> None:
     with zray.init(num_cpus=1):
-        directory = Path(_global_state.runtime().directory)
+        directory = Path(_global_state.runtime().connection.directory)
         assert stat.S_IMODE(directory.stat().st_mode) == 0o700
         sockets = [each for each in directory.rglob("*") if stat.S_ISSOCK(each.lstat().st_mode)]
         assert sockets

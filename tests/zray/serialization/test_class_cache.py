@@ -171,7 +171,7 @@ import pickle, sys
 from types import SimpleNamespace
 from zray.serialization import blob, sources
 data, code = pickle.load(sys.stdin.buffer)
-runtime = SimpleNamespace(fetch_code=code.__getitem__)
+runtime = SimpleNamespace(functions=SimpleNamespace(fetch=code.__getitem__))
 sources.set_current(lambda: runtime)
 print([eval(sys.argv[1], {"value": blob.decode(each)}) for each in data])
 """
@@ -183,11 +183,13 @@ class Keeper:
     def __init__(self) -> None:
         self.code: dict[bytes, bytes] = {}
 
-    def put_code(self, identity: bytes, data: bytes) -> None:
+    functions = property(lambda self: self)
+
+    def put(self, identity: bytes, data: bytes) -> None:
         if data.startswith(b"\x80"):  # The texts that code was made from are no classes.
             self.code[identity] = data
 
-    def fetch_code(self, identity: bytes) -> bytes:
+    def fetch(self, identity: bytes) -> bytes:
         return self.code[identity]
 
 
@@ -486,7 +488,9 @@ def test_each_session_gets_the_text_that_code_was_made_from() -> None:
     texts = []
     for _ in range(2):
         kept: dict[bytes, bytes] = {}
-        sources.set_current(partial(SimpleNamespace, put_code=kept.__setitem__))
+        sources.set_current(
+            partial(SimpleNamespace, functions=SimpleNamespace(put=kept.__setitem__))
+        )
         for number in range(3):
             sent(lambda number=number: number)
         texts.append([data for data in kept.values() if not data.startswith(b"\x80")])

@@ -58,7 +58,9 @@ def named(name):
 @pytest.fixture(autouse=True)
 def session() -> Iterator[None]:
     code: dict[bytes, bytes] = {}
-    runtime = SimpleNamespace(put_code=code.__setitem__, fetch_code=code.__getitem__)
+    runtime = SimpleNamespace(
+        functions=SimpleNamespace(put=code.__setitem__, fetch=code.__getitem__)
+    )
     sources.set_current(lambda: runtime)
     yield
     sources.set_current(lambda: None)

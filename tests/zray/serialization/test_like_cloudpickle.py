@@ -19,7 +19,7 @@ RECEIVER = """
 import pickle, sys, types
 from zray.serialization import blob, sources
 sequence, code = pickle.load(sys.stdin.buffer)
-runtime = types.SimpleNamespace(fetch_code=code.__getitem__, put_code=code.__setitem__)
+runtime = types.SimpleNamespace(functions=types.SimpleNamespace(fetch=code.__getitem__, put=code.__setitem__))
 sources.set_current(lambda: runtime)
 kept, results = [], []
 for data, expression in sequence:
@@ -33,7 +33,9 @@ IMPORTS = "import abc, collections, dataclasses, enum, functools, random, types,
 @pytest.fixture
 def code() -> Iterator[dict[bytes, bytes]]:
     stored: dict[bytes, bytes] = {}
-    runtime = SimpleNamespace(put_code=stored.__setitem__, fetch_code=stored.__getitem__)
+    runtime = SimpleNamespace(
+        functions=SimpleNamespace(put=stored.__setitem__, fetch=stored.__getitem__)
+    )
     sources.set_current(lambda: runtime)
     yield stored
     sources.set_current(lambda: None)

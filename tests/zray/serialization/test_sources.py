@@ -26,7 +26,11 @@ def kept(monkeypatch: pytest.MonkeyPatch) -> dict[bytes, bytes]:
     texts: dict[bytes, bytes] = {}
     monkeypatch.setattr(sources, "_texts", {})
     monkeypatch.setattr(sources, "_asked", {})
-    monkeypatch.setattr(sources, "_current", lambda: SimpleNamespace(put_code=texts.__setitem__))
+    monkeypatch.setattr(
+        sources,
+        "_current",
+        lambda: SimpleNamespace(functions=SimpleNamespace(put=texts.__setitem__)),
+    )
     return texts
 
 

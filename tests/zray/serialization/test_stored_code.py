@@ -17,7 +17,9 @@ SCALE = 2
 @pytest.fixture
 def code() -> Iterator[dict[bytes, bytes]]:
     stored: dict[bytes, bytes] = {}
-    runtime = SimpleNamespace(put_code=stored.__setitem__, fetch_code=stored.__getitem__)
+    runtime = SimpleNamespace(
+        functions=SimpleNamespace(put=stored.__setitem__, fetch=stored.__getitem__)
+    )
     sources.set_current(lambda: runtime)
     yield stored
     sources.set_current(lambda: None)
