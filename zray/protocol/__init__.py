@@ -1,24 +1,36 @@
-"""The floor of zray: names, numbers and messages that every process shares.
+"""The lowest layer of zray: the ids, limits and message formats that all processes share.
 
-What    ids.py (who and which), messages.py (the table of messages on one node),
-        messages.py (its part for who looks at a node), schema.py (what a row has),
-        peer_messages.py (between nodes), peer_messages.py (its part for the GCS), schema.py (what a
-        row has),
-        authorization.py (of whom these may speak), relay.py (between processes of two nodes),
-        transfer_messages.py (between bulk ports), roles.py (of keys),
-        frames.py (messages to bytes and back), packing.py (msgpack, typed), outcome.py (what
-        became of a task), cancelled.py (the error of one that was cancelled),
-        arguments.py (the argument record), legacy_arguments.py (its older formats),
-        specs.py (of tasks and actors), method_names.py (of actors),
-        purposes.py (why
-        an object is asked for), limits.py (every bound),
-        sizes.py (the one check of what users give), validators.py (what a field may be),
-        task_validators.py and peer_validators.py (the same of fields about work, and between
-        nodes), runtime_env.py (what a process has around it), units.py (amounts of resources),
-        labels.py (of nodes, and what selects by them),
-        at_most_once.py (what a dead worker leaves word of),
-        log_lines.py (lines of workers and who printed them),
-        events.py (what events have), metrics.py (what users' own figures have),
-        state_schema.py (what the state API can list), version.py (which one this is).
-Never   opens a socket, reads a clock, draws a random number.
+No module of this package opens a socket, reads a clock or draws a random number.
+
+    arguments.py          The argument record of a task or an actor call.
+    at_most_once.py       A dead worker's record of tasks that must not run twice.
+    authorization.py      Checks of the ids that a peer message may name.
+    cancelled.py          The error of a cancelled task or call.
+    events.py             The field names of events, and the decoding of event batches.
+    frames.py             The encoding and decoding of message headers.
+    ids.py                The ids of nodes, processes, tasks, objects and actors.
+    labels.py             Label selectors for nodes.
+    legacy_arguments.py   Readers for the argument formats of release 0.1.
+    limits.py             All limits, timeouts and sizes.
+    log_lines.py          The prefixes of the lines that workers print.
+    messages.py           The table of messages within a node.
+    method_names.py       The wire format of actor method names.
+    metrics.py            The wire format of user-defined metrics.
+    outcome.py            The encoding of a result: a value, an error or a location.
+    packing.py            Typed wrappers around msgpack.
+    peer_messages.py      The table of messages between nodes.
+    peer_validators.py    Validators for the fields of peer messages.
+    purposes.py           The purpose, and so the priority, of a request for an object.
+    relay.py              Envelopes for messages between processes on different nodes.
+    roles.py              The roles of cluster members.
+    runtime_env.py        The encoding of a runtime_env as environment variables.
+    schema.py             The row types of the two message tables.
+    sizes.py              The size check for values that users supply.
+    specs.py              The specs of remote functions, actors and methods.
+    state_schema.py       The tables and columns of the state API.
+    task_validators.py    Validators for fields about tasks and actors.
+    transfer_messages.py  The messages of the chunked object transfer.
+    units.py              Resource amounts as fixed-point integers.
+    validators.py         Basic validators and their combinators.
+    version.py            The version of zray.
 """

@@ -24,7 +24,7 @@ Entry = tuple[ObjectId | None, Any]
 """A reference as (its id, its outcome), or an array as (None, its blob or a StoredValues row)."""
 
 UNKNOWN_ITEM = -1
-"""Stands for the index of a map item if the items were pickled together."""
+"""The placeholder for the index of a map item if the items were pickled together."""
 
 _RECORD = bytes([outcome.RECORD])
 _IN_STORE = (outcome.STORED, outcome.ELSEWHERE)
@@ -50,10 +50,10 @@ class ArgumentRecord(NamedTuple):
     nested: dict[ObjectId, bytes | None]
     """The references inside ``values``, each with its value if the submitter waited for it."""
     name: str = ""
-    """Replaces the name in the task's spec."""
+    """If not empty, a name that replaces the one in the task's spec."""
 
     def pack(self) -> bytes:
-        """Return the record as it is sent."""
+        """Return the record in its wire format."""
         values, entries, nested, name = self
         if isinstance(values, bytes) and not (entries or nested or name):
             return values
@@ -61,13 +61,13 @@ class ArgumentRecord(NamedTuple):
 
     def stored(self) -> dict[ObjectId, bytes]:
         """Return the outcomes of the objects that the worker must read from an object store."""
-        found: dict[ObjectId, bytes] = {}
+        outcomes: dict[ObjectId, bytes] = {}
         for object_id, data in (*self.entries.values(), (None, self.values)):
             if not isinstance(data, bytes):
                 object_id, data, *_part = data
             if object_id is not None and data[0] in _IN_STORE:
-                found[object_id] = data
-        return found
+                outcomes[object_id] = data
+        return outcomes
 
 
 def unpack_record(data: bytes) -> ArgumentRecord:
@@ -122,17 +122,17 @@ def references_in_batch(payload: bytes, *, is_map: bool) -> list[tuple[int, list
     try:
         if is_map:
             record = unpack_record(payload)
-            found = [
+            by_item = [
                 (item, [object_id])
                 for item, (object_id, _outcome) in record.entries.items()
                 if isinstance(item, int) and object_id is not None
             ]
-            found.append((UNKNOWN_ITEM, _references(record._replace(entries={}))))
+            by_item.append((UNKNOWN_ITEM, _references(record._replace(entries={}))))
         else:
-            found = list(enumerate(map(_references, map(unpack_record, unpackb(payload)))))
+            by_item = list(enumerate(map(_references, map(unpack_record, unpackb(payload)))))
     except Exception as error:  # msgpack raises a dozen types for malformed input.
-        raise RemoteProtocolError(f"a batch that can't be read: {error!r}") from None
-    return [(item, object_ids) for item, object_ids in found if object_ids]
+        raise RemoteProtocolError(f"malformed batch: {error!r}") from None
+    return [(item, object_ids) for item, object_ids in by_item if object_ids]
 
 
 def references_in_row(row: list[Any], payload: bytes) -> list[tuple[int, list[ObjectId]]] | None:

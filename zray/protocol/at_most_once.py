@@ -1,8 +1,4 @@
-"""What a dead worker had noted of tasks that must not run twice.
-
-What    NotedTasks, as its node reads them.
-Never   reads memory.
-"""
+"""The record that a dead worker leaves of its tasks that must not run twice."""
 
 from __future__ import annotations
 
@@ -10,14 +6,15 @@ from typing import NamedTuple
 
 
 class NotedTasks(NamedTuple):
-    """What a dead worker had noted."""
+    """The progress of a dead worker, as its node reads it from shared memory."""
 
     client: bytes
-    """Whose range it was at last, and the number of its first task."""
+    """The submitter of the worker's last batch, whose first task number is ``first``."""
     first: int
     begun: int
-    """Items of it below this one have begun, those before its range perhaps not here."""
+    """All items below this index have started. Those before the range may have run on another
+    worker."""
     is_running: bool
-    """The last of those had not ended."""
+    """Whether the last item that started was still running."""
     outcomes: list[tuple[bytes, int, int, bytes]]
-    """Client, first number of the batch, item, and the packed outcomes of each that has ended."""
+    """(client, first task number of the batch, item, packed outcomes) for each finished task."""

@@ -1,8 +1,8 @@
-"""Of whom a message between nodes may speak: a node speaks for its own, and to its receiver's.
+"""Authorization checks on the ids in peer messages.
 
-What    A function for each rule: given a message's fields, whose ids its sender speaks for, and
-        whose its receiver does. A successor speaks for the dead nodes whose books it has.
-Never   knows which nodes are dead (brokers/peers/membership.py).
+A node may send messages only about ids that it owns, or that the receiver owns, depending on the
+message. After a failover, the successor also owns the ids of the dead nodes that it has taken over.
+The caller supplies these sets (brokers/peers/membership.py).
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -11,70 +11,70 @@ from typing import Any
 from .ids import JOB_VARIABLE, NodeId, node_of
 
 Homes = Collection[NodeId]
-"""A node, and the dead ones whose books it has."""
+"""A node and the dead nodes that it has taken over."""
 Speaks = Callable[[Sequence[Any], Homes, Homes], bool]
-"""Whether a message speaks of whom it may: given its fields, its sender and its receiver."""
+"""A check of (fields, sender, receiver) that returns whether the message is allowed."""
 
 
 def of_sender(fields: Sequence[Any], sender: Homes, _receiver: Homes) -> bool:
-    """What it names first is its sender's."""
+    """Check that the sender owns the id in the first field."""
     return node_of(fields[0]) in sender
 
 
 def of_receiver(fields: Sequence[Any], _sender: Homes, receiver: Homes) -> bool:
-    """What it names first is its receiver's."""
+    """Check that the receiver owns the id in the first field."""
     return node_of(fields[0]) in receiver
 
 
 def of_either(fields: Sequence[Any], sender: Homes, receiver: Homes) -> bool:
-    """What it names first is of one of the two."""
+    """Check that the sender or the receiver owns the id in the first field."""
     return node_of(fields[0]) in (*sender, *receiver)
 
 
 def all_of_receiver(fields: Sequence[Any], _sender: Homes, receiver: Homes) -> bool:
-    """All that it lists is its receiver's."""
-    return all(node_of(identity) in receiver for identity in fields[0])
+    """Check that the receiver owns every id in the first field."""
+    return all(node_of(object_id) in receiver for object_id in fields[0])
 
 
 def rows_of_sender(fields: Sequence[Any], sender: Homes, _receiver: Homes) -> bool:
-    """Each of its rows is of something of its sender's."""
+    """Check that the sender owns the id at the start of each row."""
     return all(node_of(row[0]) in sender for row in fields[0])
 
 
 def rows_of_either(fields: Sequence[Any], sender: Homes, receiver: Homes) -> bool:
-    """Each of its rows is of something of one of the two."""
+    """Check that the sender or the receiver owns the id at the start of each row."""
     return all(node_of(row[0]) in (*sender, *receiver) for row in fields[0])
 
 
 def rows_of_receiver(fields: Sequence[Any], _sender: Homes, receiver: Homes) -> bool:
-    """Each of its rows is of something of its receiver's."""
+    """Check that the receiver owns the id at the start of each row."""
     return all(node_of(row[0]) in receiver for row in fields[0])
 
 
 def home_of_job(job: str) -> NodeId:
-    """Return the node of a job's driver, whose id in hex names the job."""
+    """Return the node of a job's driver. A job id is the driver's process id in hex."""
     return node_of(bytes.fromhex(job))
 
 
 def borrow_speaks(fields: Sequence[Any], sender: Homes, _receiver: Homes) -> bool:
-    """A worker of another job has that one's modules and memory."""
-    _request, _placement, _resources, environment, _for_actor, _patient, _was_lost = fields
+    """Check that the job is the sender's. Another job's worker has its modules and memory."""
+    _request, _placement, _resources, environment, _for_actor, _may_queue, _was_lost = fields
     return all(home_of_job(value) in sender for name, value in environment if name == JOB_VARIABLE)
 
 
 def lent_speaks(fields: Sequence[Any], sender: Homes, _receiver: Homes) -> bool:
-    """Its own worker, and its own load."""
+    """Check that the worker and the load report are the sender's."""
     _request, worker, _pid, _gpus, load = fields
     return (worker is None or node_of(worker) in sender) and (load is None or load[0] in sender)
 
 
 def code_speaks(fields: Sequence[Any], sender: Homes, _receiver: Homes) -> bool:
-    """Where a job imports from is its home's word."""
+    """Check that the sender owns the job: only its owner node may report its import path."""
     _function, _code, job = fields
     return job is None or home_of_job(job["job"]) in sender
 
 
 def holdings_speak(fields: Sequence[Any], _sender: Homes, _receiver: Homes) -> bool:
-    """Of objects of the dead nodes that it names."""
-    homes, rows, _is_last = fields
-    return all(node_of(row[0]) in homes for row in rows)
+    """Check that the reported objects belong to the dead nodes that the message names."""
+    dead_nodes, rows, _is_last = fields
+    return all(node_of(row[0]) in dead_nodes for row in rows)

@@ -1,8 +1,6 @@
-"""The error of a task or call that was cancelled.
+"""The error of a cancelled task or call.
 
-What    Whoever ends one names it in its error, which others get too: who had its value as an
-        argument, and whoever they told.
-Never   cancels anything.
+The error contains the task id because it propagates to dependent tasks and to their callers.
 """
 
 from __future__ import annotations
@@ -12,9 +10,9 @@ from zray.protocol.ids import ProcessId, object_id
 
 
 def task_cancelled(
-    what: str, process: ProcessId, number: int, *, had_begun: bool = False
+    summary: str, process: ProcessId, number: int, *, had_begun: bool = False
 ) -> TaskCancelledError:
-    """Return the error of task or call ``number`` of a process; ``what`` says what was done."""
+    """Return the error for task or call ``number`` of a process, with ``summary`` as its text."""
     task_id = object_id(process, number).hex()
-    text = f"{what} (task_id {task_id})"
+    text = f"{summary} (task_id {task_id})"
     return TaskCancelledError(text, task_id=task_id, had_begun=had_begun)

@@ -1,9 +1,4 @@
-"""The events of a node: what their values are called, and how those come out of a batch.
-
-What    EVENT_FIELDS has the names by kind; opened() takes batches apart for whoever has asked for
-        those since a mark.
-Never   sends or keeps an event (brokers/telemetry/events.py).
-"""
+"""The field names of events, and the decoding of event batches."""
 
 from __future__ import annotations
 
@@ -13,16 +8,16 @@ from typing import Any
 from .packing import unpackb
 
 OTHER = "other"
-"""What functions are counted as beyond FUNCTIONS_COUNTED_MAX names."""
+"""The name under which a node counts all functions beyond FUNCTIONS_COUNTED_MAX."""
 
 _EXECUTED = (
     *("task", "function", "worker", "started_at", "duration_s"),
     *("failed", "count", "pid"),
 )
-"""Of one task or call, or of ``count`` that ran one after the other, ``task`` being the first.
+"""The fields for one task or call, or for ``count`` consecutive ones that start with ``task``.
 
-``failed``: whether one of them raised; of those that the node scheduled, each that did is a
-task_failed besides. Workers pack these themselves (actors/telemetry/events.py), in this order.
+``failed`` is true if any of them raised. A failed task that the node scheduled also gets its own
+task_failed event. Workers pack the values in this order (actors/telemetry/events.py).
 """
 
 EVENT_FIELDS: Mapping[str, tuple[str, ...]] = {
@@ -41,7 +36,7 @@ EVENT_FIELDS: Mapping[str, tuple[str, ...]] = {
     "object_spilled": ("object", "size_bytes"),
     "object_lost": ("object", "reason"),
 }
-"""Names of the values of each kind of event, in their order."""
+"""The field names of each kind of event, in wire order."""
 
 
 def named(names: tuple[str, ...], values: Sequence[Any]) -> dict[str, Any]:
@@ -51,16 +46,16 @@ def named(names: tuple[str, ...], values: Sequence[Any]) -> dict[str, Any]:
     return dict(zip(names + surplus, values, strict=False))
 
 
-def opened(batches: Iterable[Sequence[Any]], mark: int | None) -> Iterator[dict[str, Any]]:
-    """Yield the events of batches from a mark on, as rows of the state API without their node.
+def opened(batches: Iterable[Sequence[Any]], cursor: int | None) -> Iterator[dict[str, Any]]:
+    """Yield the events of some batches as rows of the state API, without the node column.
 
     Args:
-        batches: [number of the first event, packed events] of each, the oldest first.
-        mark: of the first event that is wanted; None: all are.
+        batches: [number of the first event, packed events] for each batch, oldest first.
+        cursor: the number of the first event to yield, or None to yield all.
     """
     for first, packed in batches:
         for number, record in enumerate(_records(packed), start=first):
-            if (mark is None or number >= mark) and _is_event(record):
+            if (cursor is None or number >= cursor) and _is_event(record):
                 kind, at, *values = record
                 fields = {
                     name: value.hex() if type(value) is bytes else value
@@ -70,25 +65,24 @@ def opened(batches: Iterable[Sequence[Any]], mark: int | None) -> Iterator[dict[
 
 
 def newest(
-    its: Mapping[str, Any], mark: int | None, limit: int
+    reply: Mapping[str, Any], cursor: int | None, limit: int
 ) -> tuple[list[dict[str, Any]], int]:
-    """Return the newest events that a node has told since a mark, and how many are left out.
+    """Return the newest ``limit`` events in a node's reply, and the number of omitted events.
 
     Args:
-        its: the answer of the node, "batches" and how many it has "left_out" itself.
-        mark: as for opened().
-        limit: how many at most.
+        reply: a dict with "batches", and with the number of events that the node has "left_out".
+        cursor: as for decode_events().
     """
-    rows = list(opened(its["batches"], mark))
+    rows = list(opened(reply["batches"], cursor))
     surplus = max(0, len(rows) - limit)
-    return rows[surplus:], surplus + its["left_out"]
+    return rows[surplus:], surplus + reply["left_out"]
 
 
 def _records(packed: bytes) -> list[Any]:
-    """Return the events of a batch; of a garbled one, as a worker may have packed it, none."""
+    """Return the events of a batch, or an empty list if a worker sent a malformed batch."""
     try:
         records = unpackb(packed, strict_map_key=False)
-    except Exception:  # msgpack raises a dozen types for malformed input
+    except Exception:  # msgpack raises a dozen types for malformed input.
         records = None
     return records if isinstance(records, list) else []
 

@@ -1,9 +1,7 @@
-"""Messages to bytes and back.
+"""Encodes and decodes message headers.
 
-What    A header is a msgpack array [version, kind, payload_count, *fields]. Reading checks the
-        version, the kind and the number of fields, so that a rule never sees a short message.
-Never   opens a payload frame.
-Spec    docs/reference/protocol.md.
+A header is the msgpack array ``[version, kind, payload_count, *fields]``. The decoder checks the
+version, the kind and the number of fields, so a handler never sees a truncated message.
 """
 
 from functools import partial
@@ -20,7 +18,7 @@ from .schema import LinkMessage, Message
 from .sizes import check_size
 
 KIND, PAYLOAD_COUNT, FIELDS = 1, 2, slice(3, None)
-"""The parts of an unpacked header. Handlers take the fields as named parameters."""
+"""The indexes into an unpacked header. Handlers take the fields as named parameters."""
 
 _ROWS: tuple[Message | LinkMessage, ...] = (*MESSAGES, *LINK_MESSAGES)
 _FIELD_COUNT = {row.kind: len(row.fields) for row in _ROWS}
@@ -30,16 +28,17 @@ _BEGINNINGS = {
     for kind, count in _FIELD_COUNT.items()
     if kind < 0x80 and count < 13
 }
-"""Of headers with the right number of fields: what one byte each says of array, version, kind."""
+"""The first three bytes (array length, version, kind) of headers with the right field count."""
 _unpack = unpackb
 
 
 def pack(kind: int, *fields: Any, payloads: int = 0) -> bytes:
-    """Return the header frame of a message with ``payloads`` frames behind it.
+    """Return the header frame of a message that is followed by ``payloads`` frames.
 
-    Raises LocalProtocolError where it is longer than who reads it takes: he would hang up.
+    Raises:
+        LocalProtocolError: the header is too large. The receiver would close the connection.
     """
-    # Not a shared Packer, though it saves 0.2 us: the collector may run a __del__ that packs.
+    # A shared Packer would save 0.2 us, but the garbage collector may run a __del__ that packs.
     header = packb((PROTOCOL_VERSION, kind, payloads, *fields))
     if len(header) > CHANNEL_MESSAGE_BYTES_MAX:
         check_size(_NAMES[kind], len(header), CHANNEL_MESSAGE_BYTES_MAX, refusal=LocalProtocolError)
@@ -47,13 +46,13 @@ def pack(kind: int, *fields: Any, payloads: int = 0) -> bytes:
 
 
 def other_version(header: bytes) -> tuple[int, int, dict[str, Any]] | None:
-    """Return (version, kind, details) of a greeting in another version; None: it is none.
+    """Return (version, kind, details) of a handshake in another protocol version, or None.
 
-    Greetings of all versions are [version, kind, 0, details], with which one can answer.
+    The handshake is [version, kind, 0, details] in all versions, so the receiver can always reply.
     """
     try:
         message = _unpack(header, strict_map_key=False)
-    except Exception:  # msgpack raises a dozen types for malformed input
+    except Exception:  # msgpack raises a dozen types for malformed input.
         return None
     if type(message) is not list or len(message) != 4 or message[0] == PROTOCOL_VERSION:
         return None
@@ -64,21 +63,22 @@ def other_version(header: bytes) -> tuple[int, int, dict[str, Any]] | None:
 
 
 def packed_kind(header: bytes) -> int | None:
-    """Return the byte that holds a kind below 128, also of a header that unpack() rejects."""
+    """Return the kind, if it is below 128, even for a header that unpack() rejects."""
     return header[2] if len(header) > 2 else None
 
 
 def unpack(header: bytes) -> list[Any]:
     """Return [version, kind, payload_count, *fields] of a well-formed header.
 
-    Raises RemoteProtocolError where the bytes are no header of this version.
+    Raises:
+        RemoteProtocolError: the bytes are not a header of this protocol version.
     """
     try:
-        if header[:3] in _BEGINNINGS and header[3] < 0x80:  # As mostly: all below holds.
+        if header[:3] in _BEGINNINGS and header[3] < 0x80:  # Fast path: implies the checks below.
             message: list[Any] = _unpack(header, strict_map_key=False)
             return message
         message = _unpack(header, strict_map_key=False)
-    except Exception as error:  # msgpack raises a dozen types for malformed input
+    except Exception as error:  # msgpack raises a dozen types for malformed input.
         if succeeds(partial(_unpack, header)):
             raise
         raise RemoteProtocolError(f"a header that is not msgpack: {error}") from None

@@ -1,8 +1,4 @@
-"""Conditions on the labels of nodes.
-
-What    LabelRule is one condition; read_selector() makes them of a ``label_selector``.
-Never   knows a node.
-"""
+"""Label selectors: conditions on the labels of nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +8,7 @@ from zray._records import frozen
 from zray.errors import OptionError
 
 NODE_ID_LABEL = "ray.io/node-id"
-"""Every node has its id by this name, in hex: Ray's programs select nodes by it."""
+"""The label that holds every node's id in hex. Programs written for Ray select nodes by it."""
 
 
 @frozen
@@ -24,7 +20,7 @@ class LabelRule:
     values: tuple[str, ...] = ()
 
     def holds(self, labels: Mapping[str, str]) -> bool:
-        """Return whether a node with these labels will do; a missing label is like no other."""
+        """Return whether these labels satisfy the condition. A missing label equals no value."""
         value = labels.get(self.key)
         match self.operator:
             case "=" | "in":
@@ -38,29 +34,33 @@ class LabelRule:
 
 
 def read_selector(selector: Mapping[str, str]) -> tuple[LabelRule, ...]:
-    """Return the rules of a ``label_selector``, in the order of their keys.
+    """Parse a ``label_selector`` and return its conditions, sorted by key.
 
     Args:
-        selector: by label "value", "!value", "in(a, b)", "!in(a, b)", "exists()" or "!exists()".
+        selector: maps each label to "value", "!value", "in(a, b)", "!in(a, b)", "exists()" or
+            "!exists()".
 
-    Raises OptionError where a condition is none of these.
+    Raises:
+        OptionError: a condition has none of these forms.
     """
-    rules = []
+    conditions = []
     for key, condition in sorted(selector.items()):
         negated = condition.startswith("!")
         text = condition.removeprefix("!").strip()
         name, bracket, inside = text.partition("(")
         if not key or not text or (bracket and not text.endswith(")")):
-            message = f"label {key!r} can't be {condition!r}: say value, !value, in(a, b), exists()"
+            message = (
+                f"label {key!r} can't be {condition!r}: use value, !value, in(a, b) or exists()"
+            )
             raise OptionError(message, option="label_selector")
         values = tuple(part.strip() for part in inside.removesuffix(")").split(","))
         if not bracket:
-            rules.append(LabelRule(key, "!=" if negated else "=", (text,)))
+            conditions.append(LabelRule(key, "!=" if negated else "=", (text,)))
         elif name == "in" and all(values):
-            rules.append(LabelRule(key, "!in" if negated else "in", values))
+            conditions.append(LabelRule(key, "!in" if negated else "in", values))
         elif name == "exists" and values == ("",):
-            rules.append(LabelRule(key, "!exists" if negated else "exists"))
+            conditions.append(LabelRule(key, "!exists" if negated else "exists"))
         else:
-            message = f"{condition!r} is no condition on a label: there are in(a, b) and exists()"
+            message = f"{condition!r} is not a label condition: use in(a, b) or exists()"
             raise OptionError(message, option="label_selector")
-    return tuple(rules)
+    return tuple(conditions)

@@ -52,17 +52,17 @@ def record_fields(data: bytes) -> tuple[Any, dict[Any, Any], dict[ObjectId, byte
             nested = dict.fromkeys(object_ids) | nested
         elif data[0] == _RESOLVED:
             data, resolved = unpackb(data[1:], strict_map_key=False)
-            for position, (object_id, found, *part) in resolved.items():
+            for position, (object_id, result, *part) in resolved.items():
                 if position == "" and not data:
-                    stored = (object_id, found, *part)
+                    stored = (object_id, result, *part)
                 elif not argument_positions([position]):
-                    nested[object_id] = found
+                    nested[object_id] = result
                 elif part:  # A copy in a shared object: the original has the same value.
                     entries[position] = (part[-1], outcome.ELSEWHERE_OUTCOME)
                 else:
-                    entries[position] = (object_id, found)
+                    entries[position] = (object_id, result)
         else:
-            break  # The decoder reports that these bytes are no blob.
+            break  # The decoder reports that these bytes are not a blob.
     return stored or data, entries, nested, name
 
 

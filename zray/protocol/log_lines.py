@@ -1,7 +1,6 @@
-"""Lines of a worker that say what printed them.
+"""Prefixes that attribute a line of worker output to a task or an actor class.
 
-What    named() puts the name of a task or an actor's class before a line; split() takes it off.
-Never   tells where a line ends, or refuses one: C code prints without a name.
+The prefix is optional, because C code prints without one.
 """
 
 from __future__ import annotations
@@ -9,18 +8,18 @@ from __future__ import annotations
 _BEGINS, _ENDS = "\x1e", "\x1f"
 
 MARK = "\x1ezray-progress "
-"""What a line begins with that is the state of a progress bar, and no text for people."""
+"""The prefix of a line that carries the state of a progress bar instead of text."""
 
 
 def named(name: str) -> str:
-    """Return what a line of this name begins with."""
-    return f"{_BEGINS}{' '.join(name.split())}{_ENDS}"  # Both marks are white space to split().
+    """Return the prefix for lines that this task or actor class prints."""
+    return f"{_BEGINS}{' '.join(name.split())}{_ENDS}"  # split() removes both delimiters.
 
 
 def split(line: str) -> tuple[str, str]:
-    """Return the name ("" where there is none) and the text of a line."""
+    """Return the name in a line's prefix ("" if there is none) and the text of the line."""
     if line.startswith(_BEGINS):
-        name, found, text = line[1:].partition(_ENDS)
-        if found:
+        name, delimiter, text = line[1:].partition(_ENDS)
+        if delimiter:
             return name, text
     return "", line

@@ -1,27 +1,30 @@
-"""Every message on one node, in one table; those between nodes are in peer_messages.py.
+"""The table of messages within a node; peer_messages.py has those between nodes.
 
-What    A message is one msgpack array [version, kind, payload_count, *fields], followed by
-        payload_count frames that only the last reader opens. Rows say who sends it to whom,
-        on which channel, with which fields. Six of them go to other nodes as well, and have
-        their fields in that table too.
-        mailbox   ZeroMQ's wire format: the node has its sockets, processes speak it themselves.
-        calls     unix stream, process to node: in order, accepted bytes survive SIGKILL.
-        lifeline  unix stream, node to process: read by a thread that never runs user code.
-        zygote    unix stream between a node and the process that forks its workers.
-        A new field takes its row here, who sends it, and who obeys: for the node that is named in
-        brokers/handlers/process_rpc.py and brokers/handlers/process_messages.py, for a worker in
-        actors/worker_loop.py.
-Never   holds behaviour.
+A message is the msgpack array ``[version, kind, payload_count, *fields]``, followed by
+``payload_count`` frames that only the final receiver decodes. Each row of the table gives the
+sender, the receiver, the channel and the fields. Six of the messages are also sent between nodes,
+and have a row in that table too.
+
+A new field needs a change to its row, to the sender and to the handler. The node's handlers are in
+brokers/handlers/process_rpc.py and process_messages.py, a worker's in actors/worker_loop.py.
+
+mailbox   The transport, in ZeroMQ's wire format. The node uses ZeroMQ sockets, and other
+          processes implement the format themselves.
+calls     The RPC stream, a Unix stream from a process to its node. It is ordered, and bytes that
+          the kernel has accepted survive a SIGKILL of the sender.
+lifeline  The control channel, a Unix stream from the node to a process. The thread that reads it
+          never runs user code.
+zygote    A Unix stream between a node and the process that forks its workers.
 """
 
 from .metrics import is_metrics
 from .purposes import is_purpose
-from .schema import call as _call
-from .schema import mail as _mail
+from .schema import call as _rpc
+from .schema import mail as _transport
 from .schema import row as _row
 from .schema import rows as _rows
-from .schema import tell as _tell
-from .schema import unseen as _unseen
+from .schema import tell as _control
+from .schema import unseen as _unchecked
 from .task_validators import (
     is_actor_details,
     is_batch,
@@ -50,187 +53,205 @@ from .validators import (
     row_of,
 )
 
-# -- mailbox ---------------------------------------------------------------------------------------
+# -- transport -----------------------------------------------------------------------------------
 
-SUBMIT = _mail(
+SUBMIT = _transport(
     1,
     "SUBMIT",
     "client",
     "node",
     {"batches": list_of(is_batch)},
-    "Task batches for the local scheduler: each [class_no, first, count, low, high, mode,"
-    " retries], and of a task whose large arguments are elsewhere, their ids.",
-    payload="one frame a batch",
+    "Submits task batches to the local scheduler. Each is [class_no, first, count, low,"
+    " high, mode, retries], optionally followed by the ids of large arguments on other"
+    " nodes.",
+    payload="one frame per batch",
 )
-RUN = _mail(
+RUN = _transport(
     2,
     "RUN",
     "node or lease holder",
     "worker",
-    _unseen(
-        "client", "class_no", "class_spec", "first", "count", "low", "high", "mode", "gpus", "held"
+    _unchecked(
+        "client",
+        "class_no",
+        "spec",
+        "first",
+        "count",
+        "low",
+        "high",
+        "mode",
+        "gpus",
+        "transferred",
     ),
-    "Run items low..high of a batch; class_spec is null where the worker knows it; mode: 1 for a"
-    " map, and of lost objects that are made again 2 * (the highest return that is wanted + 1)"
-    " more; held: pairs [object, outcome] that a lease holder has transferred to it.",
+    "Runs items low..high of a batch. spec is null if the worker already has it. mode is 1"
+    " for a map; for lineage reconstruction, 2 * (the highest return index needed + 1) is"
+    " added. transferred has the [object, outcome] pairs whose references a lease holder"
+    " has transferred.",
     payload="the batch's arguments",
 )
-RESULTS = _mail(
+RESULTS = _transport(
     3,
     "RESULTS",
     "worker",
     "client",
-    _unseen("first", "low", "count", "special", "busy_us"),
-    "Outcomes of count tasks of batch `first` from item low; special: any not plain; busy_us: what"
-    " they took, 0 where none ran. The node sends those that a dead worker had noted.",
-    payload="msgpack array of outcomes, or several payloads: one outcome each",
+    _unchecked("first", "low", "count", "special", "busy_us"),
+    "The outcomes of count tasks of batch `first`, starting at item low. special is true"
+    " if any is not a plain value. busy_us is their running time, or 0 if none ran. The"
+    " node sends this message for outcomes that a dead worker had recorded.",
+    payload="a msgpack array of outcomes, or one frame per outcome",
 )
-MAP_RESULTS = _mail(
+MAP_RESULTS = _transport(
     4,
     "MAP_RESULTS",
     "worker",
     "client",
-    _unseen("first", "low", "count"),
-    "Values of count items of a map batch.",
+    _unchecked("first", "low", "count"),
+    "The values of count items of a map batch.",
     payload="one pickled list of plain values",
 )
-FINISHED = _mail(
+FINISHED = _transport(
     5,
     "FINISHED",
     "worker",
     "node",
     {"reports": list_of(is_report)},
-    "Reports [client, first, low, high, busy_us, items that failed, used]: these items are done.",
+    "Reports finished items. Each report is [client, first, low, high, busy_us, failed"
+    " items, resource usage].",
 )
-CALL = _mail(
+CALL = _transport(
     6,
     "CALL",
     "client",
     "worker",
-    _unseen("calls", "incarnation"),
-    "Calls of actors in this life, in order: [actor, number, method, returns, arguments]. The"
-    " method may be packed with options of the call, and with its idempotency key. One"
-    " that later calls have overtaken ends with the lowest number that may still come.",
-    payload="of a call alone, within a node: [object, outcome] of what TRANSFER has named",
+    _unchecked("calls", "incarnation"),
+    "Actor calls for this incarnation, in order. Each is [actor, number, method, returns,"
+    " arguments]. The method may be packed with the call's options and its idempotency"
+    " key. A call that later calls have overtaken ends with the lowest number that may"
+    " still arrive.",
+    payload="for a single call within a node: [object, outcome] for each object of TRANSFER_REFS",
 )
-REPLIES = _mail(
+REPLIES = _transport(
     7,
     "REPLIES",
     "worker",
     "client",
-    _unseen("numbers", "outcomes", "special"),
-    "Outcomes of single calls, by object number.",
-    payload="the outcomes, where they are long",
+    _unchecked("numbers", "outcomes", "special"),
+    "The outcomes of actor calls, by object number.",
+    payload="the outcomes, if they are large",
 )
-ACTOR_STATE = _mail(
+ACTOR_STATE = _transport(
     8,
     "ACTOR_STATE",
     "node",
     "client",
-    _unseen("states"),
-    "Each [actor, state, process, endpoint, incarnation, cause, begun]: the client's last"
-    " call that had begun in the life before (for a node: by client); null: nobody knows.",
+    _unchecked("states"),
+    "Publishes actor states. Each is [actor, state, process, endpoint, incarnation, cause,"
+    " started]. started is the client's last call that had started in the previous"
+    " incarnation (by client, if the receiver is a node), or null if that is unknown.",
 )
-PROCESS_DIED = _mail(
+PROCESS_DIED = _transport(
     9,
     "PROCESS_DIED",
     "node",
     "client",
-    _unseen("process", "reason"),
-    "A process that the receiver had dealings with has died.",
+    _unchecked("process", "reason"),
+    "A process that the receiver has communicated with has died.",
 )
-RECONCILED = _mail(
+RECONCILED = _transport(
     10,
     "RECONCILED",
     "node",
     "client",
-    _unseen("unknown"),
-    "Of the tasks asked for, those that are lost: [[first, item], ...].",
+    _unchecked("unknown"),
+    "The reply to RECONCILE: the tasks that were lost, as [[first, item], ...].",
 )
-TASK_FAILED = _mail(
+TASK_FAILED = _transport(
     11,
     "TASK_FAILED",
     "node",
     "client",
-    _unseen("first", "items", "outcome"),
-    "The node ends these items itself: crashed, cancelled or never runnable.",
+    _unchecked("first", "items", "outcome"),
+    "The node fails these items because they crashed, were cancelled or can never run.",
 )
-LEASED = _mail(
+LEASED = _transport(
     12,
     "LEASED",
     "node",
     "client",
-    _unseen("class_no", "worker", "endpoint", "recalled"),
-    "The client may send RUN to this idle worker itself; worker null: refused. recalled:"
-    " others wait, the lease is for a turn.",
+    _unchecked("class_no", "worker", "endpoint", "revoked"),
+    "Grants a worker lease: the client may send RUN to this idle worker directly. worker"
+    " is null if the request was refused. If revoked is true, other work is waiting and"
+    " the lease lasts for only one time slice.",
 )
-START_ACTOR = _mail(
+START_ACTOR = _transport(
     13,
     "START_ACTOR",
     "node",
     "worker",
-    _unseen("actors"),
-    "Each [actor, incarnation, class_id, options, arguments, owner].",
+    _unchecked("actors"),
+    "Starts actors. Each is [actor, incarnation, class_id, options, arguments, owner].",
 )
-ACTOR_STARTED = _mail(
+ACTOR_STARTED = _transport(
     14,
     "ACTOR_STARTED",
     "worker",
     "node",
     {"started": list_of(row_of(is_object, is_count, or_none(is_bytes)))},
-    "Each [actor, incarnation, error or null]: its __init__ has ended.",
+    "Reports that constructors have finished. Each is [actor, incarnation, error or null].",
 )
-GIVEN_BACK = _mail(
+GIVEN_BACK = _transport(
     15,
     "GIVEN_BACK",
     "worker",
     "client",
-    _unseen("first", "low", "high"),
-    "The worker requeues these items of a lease holder's batch, which wait behind a long task.",
+    _unchecked("first", "low", "high"),
+    "The worker returns these items to the lease holder, because they are queued after a"
+    " long task.",
 )
-LOCATED = _mail(
+LOCATED = _transport(
     16,
     "LOCATED",
     "node",
     "client",
-    _unseen("objects"),
-    "Answers to LOCATE, each [object, outcome, the last ticket that the node had seen by then].",
+    _unchecked("objects"),
+    "The replies to LOCATE. Each is [object, outcome, the latest ticket that the node had seen].",
 )
-YIELDED = _mail(
+YIELDED = _transport(
     17,
     "YIELDED",
     "worker",
     "client",
-    _unseen("number", "index", "outcome"),
-    "Item `index` of a generator; outcome null: the generator has ended before it.",
+    _unchecked("number", "index", "outcome"),
+    "Item `index` of a generator. outcome is null if the generator ended before that item.",
 )
-CONSUMED = _mail(
+CONSUMED = _transport(
     18,
     "CONSUMED",
     "client",
     "worker",
-    _unseen("number", "index"),
-    "The consumer has taken items up to index: the generator may run on.",
+    _unchecked("number", "index"),
+    "The consumer has taken the items up to index, so the generator may continue.",
 )
-PING = _mail(19, "PING", "process", "process", {}, "Opens a connection, wakes a poll.")
-RECONCILE = _mail(
+PING = _transport(19, "PING", "process", "process", {}, "Opens a connection or wakes a poll.")
+RECONCILE = _transport(
     20,
     "RECONCILE",
     "client",
     "node",
     {"tasks": list_of(is_range)},
-    "Which of these [first, item] are queued, run, or have ended in a worker that lives?",
+    "Asks which of these tasks are queued, are running, or have finished on a worker that"
+    " is alive.",
 )
-KEEPS_UP = _mail(
+KEEPS_UP = _transport(
     21,
     "KEEPS_UP",
     "node",
     "client",
-    _unseen("process", "keeps_up"),
-    "Whether a process of the sender keeps up with its callers: while it does not, hold calls to it"
-    " back.",
+    _unchecked("process", "keeps_up"),
+    "Backpressure: whether a process on the sender's node keeps up with its callers. While"
+    " it does not, the client holds back calls to it.",
 )
-MADE_AGAIN = _mail(
+MADE_AGAIN = _transport(
     24,
     "MADE_AGAIN",
     "worker",
@@ -242,87 +263,88 @@ MADE_AGAIN = _mail(
         "count": lambda value: is_count(value) and value > 0,
         "outcomes": list_of(is_bytes),
     },
-    "Outcomes of count tasks of batch `first` from item low, which ran because objects were lost:"
-    " for their home, and not for who had submitted them.",
+    "The outcomes of count tasks of batch `first`, starting at item low, that ran for"
+    " lineage reconstruction. They go to the owner node, not to the original submitter.",
 )
-FORWARDED = _mail(
+FORWARDED = _transport(
     22,
     "FORWARDED",
     "node",
     "client",
     {},
-    "From processes of other nodes.",
+    "A message from a process on another node.",
     payload="an envelope (zray/protocol/relay.py)",
 )
-CANCEL_ASKED = _mail(
+CANCEL_ASKED = _transport(
     25,
     "CANCEL_ASKED",
     "client",
     "client",
-    _unseen("number", "force", "recursive"),
-    "Somebody who was given a ref asks its maker to cancel the task or call.",
+    _unchecked("number", "force", "recursive"),
+    "A process that was given a reference asks the owner to cancel the task or call.",
 )
-LEFT_BEHIND = _mail(
+LEFT_BEHIND = _transport(
     23,
     "LEFT_BEHIND",
     "node",
     "client",
-    _unseen("objects"),
-    "A worker that has died had made these for the client, and may not have said so: it gives up"
-    " those of which it has no word, and will get none.",
+    _unchecked("objects"),
+    "A dead worker had stored these results for the client, but may not have reported"
+    " them. The client releases those that it has not received and never will.",
 )
 
-# -- calls -----------------------------------------------------------------------------------------
+# -- RPC stream ----------------------------------------------------------------------------------
 
-HELLO = _call(
+HELLO = _rpc(
     32,
     "HELLO",
     "process",
-    _unseen("process", "role", "pid", "details"),
-    "First message of either unix connection: who is this.",
+    _unchecked("process", "role", "pid", "details"),
+    "The first message on either Unix stream, which identifies the process.",
 )
-DECLARE_CLASS = _call(
+DECLARE_CLASS = _rpc(
     33,
     "DECLARE_CLASS",
     "client",
     {"class_no": is_count, "spec": is_class_spec},
-    "Batches name this function and these options by class_no from now on.",
+    "Registers a function with its options. Later batches refer to it by class_no.",
 )
-PUT_FUNCTION = _call(
+PUT_FUNCTION = _rpc(
     34,
     "PUT_FUNCTION",
     "client",
     {"function": is_bytes, "code": is_bytes},
-    "Code, or the source text of it, by content hash into the GCS.",
+    "Stores code, or its source text, in the GCS under its content hash.",
 )
-GET_FUNCTION = _call(
+GET_FUNCTION = _rpc(
     35,
     "GET_FUNCTION",
     "worker",
     {"function": is_bytes},
-    "Request: code by hash. Answered when it is there: [code, job]; job, at a worker's first"
-    " request, is what its driver imports from.",
+    "Requests code by its hash. The reply, [code, job], is sent once the code is"
+    " available. On a worker's first request, job has the import path of its driver.",
     is_request=True,
 )
-ALLOCATE = _call(
+ALLOCATE = _rpc(
     36,
     "ALLOCATE",
     "process",
     {"bytes": lambda value: is_count(value) and value > 0},
-    "Request: an extent. Answer [offset, bytes, fresh, offsets of spare ones].",
+    "Requests an extent. The reply is [offset, bytes, fresh, offsets of spare extents].",
     is_request=True,
 )
-SPARES = _call(
+SPARES = _rpc(
     68,
     "SPARES",
     "process",
     {"bytes": lambda value: is_count(value) and value > 0},
-    "Request: extents of this size, for what the process makes next. Answer [offsets, offsets of"
-    " fresh ones], none where memory is not plentiful. Answered at once.",
+    "Requests spare extents of this size for the process's next objects. The reply,"
+    " [offsets, offsets of fresh extents], is sent at once, and is empty unless memory is"
+    " plentiful.",
     is_request=True,
 )
-FREE = _call(37, "FREE", "process", {"offsets": list_of(is_count)}, "Extents given back.")
-REGISTER = _call(
+FREE = _rpc(37, "FREE", "process", {"offsets": list_of(is_count)}, "Frees extents.")
+REGISTER = _rpc(
     38,
     "REGISTER",
     "process",
@@ -333,80 +355,85 @@ REGISTER = _call(
         "contained": is_objects,
         "holder": is_process,
     },
-    "This extent holds this sealed object; it is the node's from now on.",
+    "Registers a sealed object in this extent. The node owns the extent from now on.",
 )
-LEASED_TASK = _call(
+LEASED_TASK = _rpc(
     71,
     "LEASED_TASK",
     "worker",
     {"object": is_object, "class_no": is_count, "arguments": is_bytes},
-    "The task of a lease holder that has made this large object, for the lineage: arguments as in"
-    " RUN. In a cluster only, behind its REGISTER.",
+    "Records the lineage of a large object that a leased task has produced, with arguments"
+    " as in RUN. It is sent only in a cluster, after the object's REGISTER.",
 )
-SHARE = _call(
+SHARE = _rpc(
     39,
     "SHARE",
     "process",
     {"object": is_object, "outcome": or_none(is_bytes), "contained": is_objects, "first": is_flag},
-    "First: the reference escapes, the directory becomes its home (outcome null: pending)."
-    " Later: here is the outcome.",
+    "If first is true, the reference is leaving its owner and the object directory starts"
+    " to track it; outcome is null if the object is pending. Otherwise, the message"
+    " supplies the outcome.",
 )
-HOLD = _call(
+HOLD = _rpc(
     40,
     "HOLD",
     "process",
     {"objects": is_objects, "certain": is_flag},
-    "The sender holds these; certain: a request, answered with those that are gone.",
+    "Adds a reference of the sender to each object. If certain is true, the message is a"
+    " request, and the reply lists the objects that no longer exist.",
 )
-HOLD_FOR = _call(
+HOLD_FOR = _rpc(
     41,
     "HOLD_FOR",
     "process",
     {"object": is_object, "objects": is_objects, "holder": is_process},
-    "A result on its way to its holder by itself holds these.",
+    "A result that is being sent directly to its holder contains references to these objects.",
 )
-TRANSFER = _call(
+TRANSFER = _rpc(
     58,
     "TRANSFER",
     "client",
     {"process": is_process, "objects": is_objects},
-    "The process holds one more unit of each, as by HOLD: arguments that are about to go to it.",
+    "Adds a reference to each object on behalf of another process, which is about to"
+    " receive them as arguments.",
 )
-RELEASE = _call(
+RELEASE = _rpc(
     55,
     "RELEASE",
     "process",
     {"deltas": list_of(row_of(is_object, is_integer)), "results": is_objects},
-    "Pairs [object or actor, units]: references this process gives up; and what was made for"
-    " it that it gives up, or has never had: once is enough, twice does no harm. Heeded after"
-    " what any process wrote before it.",
+    "Releases references. deltas has [object or actor, count] pairs. results lists the"
+    " results stored for this process that it releases or never received; releasing those"
+    " is idempotent. The node applies the message after everything that any process wrote"
+    " before it.",
 )
-FORWARD = _call(
+FORWARD = _rpc(
     64,
     "FORWARD",
     "client",
-    _unseen("envelope"),
-    "For a process of another node (zray/protocol/relay.py).",
+    _unchecked("envelope"),
+    "A message for a process on another node (zray/protocol/relay.py).",
 )
-LOCATE = _call(
+LOCATE = _rpc(
     42,
     "LOCATE",
     "process",
     {"objects": is_objects, "purpose": is_purpose, "ticket": is_count},
-    "Answered by LOCATED on the mailbox, each when it is there (or, where the purpose is"
-    " PLACE, when it is anywhere). purpose: 0 get, 1 argument, 2 prefetch, 3 place."
-    " ticket: increases with each LOCATE of the process.",
+    "Asks for the locations of objects. The node replies with LOCATED on the transport as"
+    " each object becomes local or, if the purpose is PLACE, exists anywhere. purpose is 0"
+    " for get, 1 for argument, 2 for prefetch and 3 for place. ticket increases with each"
+    " LOCATE of the process.",
 )
-UNPINNED = _call(
+UNPINNED = _rpc(
     43,
     "UNPINNED",
     "process",
     {"objects": is_objects},
-    "The sender has forgotten where these lie: they may move or spill.",
+    "The sender has forgotten the locations of these objects, so they may be moved or spilled.",
 )
-BLOCKED = _call(44, "BLOCKED", "worker", {}, "The running task waits: its CPU is free.")
-UNBLOCKED = _call(45, "UNBLOCKED", "worker", {}, "It runs again.")
-CREATE_ACTOR = _call(
+BLOCKED = _rpc(44, "BLOCKED", "worker", {}, "The running task is blocked and releases its CPU.")
+UNBLOCKED = _rpc(45, "UNBLOCKED", "worker", {}, "The task is running again.")
+CREATE_ACTOR = _rpc(
     46,
     "CREATE_ACTOR",
     "client",
@@ -416,50 +443,51 @@ CREATE_ACTOR = _call(
         "options": is_actor_details,
         "arguments": or_none(is_bytes),
     },
-    "A request where the actor has a name, one-way otherwise. arguments null: they follow in"
-    " ACTOR_ARGUMENTS.",
+    "Creates an actor. The message is a request if the actor has a name, and one-way"
+    " otherwise. If arguments is null, they follow in ACTOR_ARGUMENTS.",
 )
-ACTOR_ARGUMENTS = _call(
+ACTOR_ARGUMENTS = _rpc(
     63,
     "ACTOR_ARGUMENTS",
     "client",
     {"actor": is_object, "arguments": or_none(is_bytes), "error": is_bytes},
-    "What the constructor of an actor waits for is there; arguments null: one of them is this"
-    " error, and the actor will never start.",
+    "Supplies the resolved arguments of an actor's constructor. If arguments is null, one"
+    " of them failed with this error, and the actor will never start.",
 )
-WATCH_ACTOR = _call(
+WATCH_ACTOR = _rpc(
     47,
     "WATCH_ACTOR",
     "process",
     {"actor": is_object},
-    "The sender has a handle: hold the actor, send its ACTOR_STATE.",
+    "The sender has a handle: the node adds a reference to the actor and sends its ACTOR_STATE.",
 )
-KILL_ACTOR = _call(
+KILL_ACTOR = _rpc(
     48,
     "KILL_ACTOR",
     "process",
     {"actor": is_object, "no_restart": is_flag},
-    "Request, answered when its life is over: as ACTOR_SAID says how many it has had.",
+    "Kills an actor. The reply is sent once the incarnation has ended, and counts the"
+    " incarnations as ACTOR_REPLY does.",
     is_request=True,
 )
-NAMED_ACTOR = _call(
+NAMED_ACTOR = _rpc(
     49,
     "NAMED_ACTOR",
     "process",
-    {"name": is_text, "namespace": is_text, "answer": is_object},
-    "Request: [actor, options] or null. The sender's object `answer` holds the actor from"
-    " then on, until it is released.",
+    {"name": is_text, "namespace": is_text, "holder_ref": is_object},
+    "Looks up a named actor. The reply is [actor, options] or null. The sender's object"
+    " `holder_ref` references the actor until that object is released.",
     is_request=True,
 )
-LIST_NAMED = _call(
+LIST_NAMED = _rpc(
     50,
     "LIST_NAMED",
     "process",
     {"namespace": or_none(is_text)},
-    "Request: names of living actors; namespace null: all.",
+    "Requests the names of the live actors in a namespace, or in all if namespace is null.",
     is_request=True,
 )
-CANCEL = _call(
+CANCEL = _rpc(
     51,
     "CANCEL",
     "process",
@@ -471,95 +499,100 @@ CANCEL = _call(
         "recursive": is_flag,
         "name": is_text,
     },
-    "Cancel a task of the sender; worker: who got it, where not the node; name: for its error.",
+    "Cancels a task of the sender. worker is the leased worker that has the task, or null"
+    " if the node has it. name is used in the error.",
 )
-RECLAIMED = _call(
+RECLAIMED = _rpc(
     52,
     "RECLAIMED",
     "worker",
     {"ranges": list_of(is_taken_back)},
-    "Ranges [client, first, low, high] that the worker has not begun.",
+    "The reply to STEAL_REQUEST: unstarted ranges [client, first, low, high] that the"
+    " worker gives up.",
 )
-LEASE = _call(
-    53, "LEASE", "client", {"class_no": is_count}, "Ask for an idle worker to call directly."
+LEASE = _rpc(
+    53, "LEASE", "client", {"class_no": is_count}, "Requests an idle worker to call directly."
 )
-UNLEASE = _call(54, "UNLEASE", "client", {"worker": is_process}, "Give it back.")
-KV = _call(
+UNLEASE = _rpc(54, "UNLEASE", "client", {"worker": is_process}, "Returns a worker lease.")
+KV = _rpc(
     56,
     "KV",
     "process",
     {"op": is_text, "arguments": list_of(anything)},
-    "Request: put, get, delete, exists, keys of the GCS key-value table.",
+    "Requests an operation on the GCS key-value table: put, get, delete, exists or keys.",
     is_request=True,
 )
-GROUP = _call(
+GROUP = _rpc(
     67,
     "GROUP",
     "process",
     {"op": is_text, "arguments": list_of(anything)},
-    "Request: about groups.",
+    "Requests an operation on placement groups.",
     is_request=True,
 )
-ACTOR_EXIT = _call(
+ACTOR_EXIT = _rpc(
     60,
     "ACTOR_EXIT",
     "worker",
     {"actor": is_object, "cause": is_bytes},
-    "The actor ended itself, or was drained.",
+    "The actor has exited, either by itself or after END_ACTOR.",
 )
-ACTOR_KILLED = _call(
+ACTOR_KILLED = _rpc(
     66,
     "ACTOR_KILLED",
     "worker",
     {"actor": is_object, "incarnation": is_count},
-    "Answer to END_ACTOR (killed): no call of that life begins any more.",
+    "The reply to END_ACTOR with killed set: that incarnation starts no more calls.",
 )
-JOURNALED = _call(
+JOURNALED = _rpc(
     69,
     "JOURNALED",
     "worker",
-    {"actor": is_object, "question": is_count, "objects": is_objects},
-    "The journal of an actor has grown: copy it to its home, or from there to the successor;"
-    " have these objects at two nodes as well. JOURNAL_KEPT answers.",
+    {"actor": is_object, "request": is_count, "objects": is_objects},
+    "An actor's journal has grown. The node replicates it to the owner node, or from there"
+    " to the successor, and also replicates these objects to a second node. The reply is"
+    " JOURNAL_ACK.",
 )
-GOODBYE = _call(
+GOODBYE = _rpc(
     61,
     "GOODBYE",
     "process",
     {"failed": or_none(is_flag), "done": is_flag},
-    "The EOF that follows is meant. A driver says whether its program has failed, null: its exit"
-    " status will tell. It is answered: what its tasks printed is out. done: all that it has"
-    " submitted has an outcome.",
+    "Announces a clean disconnect. A driver reports whether its program failed, or null if"
+    " its exit status will show that. done is true if all its submissions have an outcome."
+    " The node replies once it has forwarded the output of the driver's tasks.",
 )
-EVENTS = _call(
+EVENTS = _rpc(
     62,
     "EVENTS",
     "worker",
-    {"events": is_events, "tally": is_tally, "question": or_none(is_count)},
-    "What the worker ran past the node, and what was raised. events: a packed array for the ring,"
-    " or nothing; tally: sums; question: the EVENTS_WANTED that all of them answer, or null.",
+    {"events": is_events, "stats": is_tally, "request": or_none(is_count)},
+    "Reports errors, and work that bypassed the node. events is a packed array for the"
+    " ring buffer, or empty. stats has the totals. request is the EVENTS_REQUEST that this"
+    " message completes, or null.",
 )
-ORIGINS = _call(
+ORIGINS = _rpc(
     75,
     "ORIGINS",
     "client",
-    {"notes": is_bytes, "dropped": is_count},
-    "What was made of what: a packed array for the lineage; dropped: how many notes are in none.",
+    {"records": is_bytes, "dropped": is_count},
+    "Lineage records for work that bypassed the node, as a packed array. dropped counts"
+    " the records that did not fit into the buffer.",
 )
-METRICS = _call(
+METRICS = _rpc(
     76,
     "METRICS",
     "client",
     {"rows": is_metrics},
-    "Figures of users, as zray/protocol/metrics.py describes them: of counters and histograms"
-    " what has been added since the last message.",
+    "User-defined metrics in the format of zray/protocol/metrics.py. Counters and"
+    " histograms carry the change since the last message.",
 )
-STATE = _call(
+STATE = _rpc(
     65,
     "STATE",
     "process",
-    {"question": is_count, "state": dict_of(is_text, anything)},
-    "Answers STATE_WANTED.",
+    {"request": is_count, "state": dict_of(is_text, anything)},
+    "The reply to STATE_REQUEST.",
 )
 ANSWER = _row(
     81,
@@ -567,122 +600,151 @@ ANSWER = _row(
     "calls",
     "node",
     "process",
-    _unseen("error", "value"),
-    "The answer to the request on this connection.",
+    _unchecked("error", "value"),
+    "The reply to the pending request on this connection.",
 )
 
 # -- administration ----------------------------------------------------------------------
 
-INSPECT = _call(
+INSPECT = _rpc(
     57,
     "INSPECT",
     "process",
     {"what": is_text, "arguments": dict_of(is_text, anything)},
-    "Request: nodes, resources, actors, tasks, objects, workers, events, status.",
+    "Queries the node's nodes, resources, actors, tasks, objects, workers, events or status.",
     is_request=True,
 )
-STOP = _call(59, "STOP", "process", {"reason": is_text}, "End the node.")
-DRAIN_NODE = _call(
+STOP = _rpc(59, "STOP", "process", {"reason": is_text}, "Stops the node.")
+DRAIN_NODE = _rpc(
     70,
     "DRAIN_NODE",
     "process",
     {"node": is_process, "timeout_s": is_seconds, "force": is_flag},
-    "Have a node, this one or another, leave its cluster.",
+    "Asks this node or another one to drain and leave its cluster.",
 )
-VOTERS = _call(
+VOTERS = _rpc(
     72,
     "VOTERS",
     "process",
     {"op": is_text, "node": or_none(is_process)},
-    "Request: list the GCS processes that share the cluster's tables; or add one beside a node, or"
-    " remove it, or have it lead.",
+    "Requests the list of GCS voters, or adds a voter on a node, removes it, or makes it"
+    " the leader.",
     is_request=True,
 )
-BACKUP = _call(
+BACKUP = _rpc(
     73,
     "BACKUP",
     "process",
-    {"place": is_bytes},
-    "Request: a part of the cluster's tables, and where the next one begins; b'' for the first.",
+    {"cursor": is_bytes},
+    "Requests one part of the GCS tables. The reply has the cursor of the next part; the"
+    " first cursor is b''.",
     is_request=True,
 )
 
-# -- lifeline --------------------------------------------------------------------------------------
+# -- control channel -----------------------------------------------------------------------------
 
-WELCOME = _tell(
+WELCOME = _control(
     80,
     "WELCOME",
     "process",
-    _unseen("details"),
-    "Node id, inbox, store capacity; carries the segment's two descriptors.",
+    _unchecked("details"),
+    "The node's id, endpoint and store capacity. The message carries the segment's two"
+    " descriptors.",
 )
-RECLAIM = _tell(
-    82, "RECLAIM", "worker", _unseen("count"), "Give back up to count tasks not begun; null: all."
+RECLAIM = _control(
+    82,
+    "RECLAIM",
+    "worker",
+    _unchecked("count"),
+    "Work stealing: asks for up to count unstarted tasks back, or for all if count is null.",
 )
-INTERRUPT = _tell(
+INTERRUPT = _control(
     83,
     "INTERRUPT",
     "worker",
-    _unseen("client", "first", "item", "recursive"),
-    "Cancel a running or queued task.",
+    _unchecked("client", "first", "item", "recursive"),
+    "Cancels a running or queued task.",
 )
-SUPERSEDED = _tell(
+SUPERSEDED = _control(
     91,
     "SUPERSEDED",
     "worker",
-    _unseen("client", "first", "item"),
-    "A second run of this task has ended: stop yours, and send no outcome of it.",
+    _unchecked("client", "first", "item"),
+    "Another attempt at this task has finished first. The worker stops its attempt and"
+    " sends no outcome.",
 )
-RECALL = _tell(
+RECALL = _control(
     84,
     "RECALL",
     "client",
-    _unseen("worker"),
-    "The lease is wanted back as soon as its task has ended.",
+    _unchecked("worker"),
+    "Asks the client to return the lease as soon as the worker's task has finished.",
 )
-UNPIN = _tell(
+UNPIN = _control(
     85,
     "UNPIN",
     "process",
-    _unseen("objects"),
-    "Forget where these lie unless they are in use; answer UNPINNED.",
+    _unchecked("objects"),
+    "Asks the process to forget the locations of these objects unless they are in use. The"
+    " reply is UNPINNED.",
 )
-EXIT = _tell(86, "EXIT", "process", _unseen("reason"), "End: if idle, when your tasks are done.")
-LOG = _tell(
-    87, "LOG", "driver", _unseen("lines"), "Lines of workers: each [label, is_stderr, text]."
+EXIT = _control(
+    86,
+    "EXIT",
+    "process",
+    _unchecked("reason"),
+    "Asks the process to exit once its tasks have finished.",
 )
-END_ACTOR = _tell(
+LOG = _control(
+    87,
+    "LOG",
+    "driver",
+    _unchecked("lines"),
+    "Output of workers. Each line is [label, is_stderr, text].",
+)
+END_ACTOR = _control(
     88,
     "END_ACTOR",
     "worker",
-    _unseen("actor", "incarnation", "killed"),
-    "End the actor, after what has arrived for it, or (killed) before that.",
+    _unchecked("actor", "incarnation", "killed"),
+    "Ends the actor after the calls that have arrived or, if killed is true, before them.",
 )
-JOURNAL_KEPT = _tell(
+JOURNAL_KEPT = _control(
     95,
     "JOURNAL_KEPT",
     "worker",
-    _unseen("actor", "calls", "begun", "question"),
-    "Another node has its journal up to these calls (ended, begun), and what it has named.",
+    _unchecked("actor", "calls", "started", "request"),
+    "A second node has the actor's journal up to these counts of finished and started"
+    " calls, and the objects that JOURNALED named.",
 )
-LIVES_OVER = _tell(
-    94, "LIVES_OVER", "client", _unseen("lives"), "No more calls to these: [actor, life]."
+LIVES_OVER = _control(
+    94,
+    "LIVES_OVER",
+    "client",
+    _unchecked("incarnations"),
+    "Stops calls to these ended incarnations, each [actor, incarnation].",
 )
-RECLAIM_STORE = _tell(
+RECLAIM_STORE = _control(
     89,
     "RECLAIM_STORE",
     "process",
     {},
-    "Memory is short: give idle extents back, register private objects.",
+    "Memory is short: asks the process to free idle extents and to register its private objects.",
 )
-EVENTS_WANTED = _tell(
+EVENTS_WANTED = _control(
     90,
     "EVENTS_WANTED",
     "worker",
-    _unseen("question"),
-    "Somebody asks what ran: send EVENTS now, the last of them with this number.",
+    _unchecked("request"),
+    "Asks the worker to send its EVENTS now, the last of them with this request number.",
 )
-STATE_WANTED = _tell(93, "STATE_WANTED", "process", _unseen("question", "about"), "What runs?")
+STATE_WANTED = _control(
+    93,
+    "STATE_WANTED",
+    "process",
+    _unchecked("request", "about"),
+    "Asks the process to report its running work.",
+)
 
 # -- zygote ----------------------------------------------------------------------------------------
 
@@ -692,11 +754,17 @@ FORK = _row(
     "zygote",
     "node",
     "zygote",
-    _unseen("process", "arguments"),
-    "Fork a worker; carries its stdout and stderr.",
+    _unchecked("process", "arguments"),
+    "Forks a worker. The message carries the descriptors of its stdout and stderr.",
 )
 FORKED = _row(
-    97, "FORKED", "zygote", "zygote", "node", _unseen("process", "pid"), "It runs; or -errno."
+    97,
+    "FORKED",
+    "zygote",
+    "zygote",
+    "node",
+    _unchecked("process", "pid"),
+    "The worker's pid, or -errno if fork failed.",
 )
 CHILD_EXITED = _row(
     98,
@@ -704,8 +772,8 @@ CHILD_EXITED = _row(
     "zygote",
     "zygote",
     "node",
-    _unseen("pid", "status"),
-    "Reaped: wait status as of waitpid(2).",
+    _unchecked("pid", "status"),
+    "The zygote has reaped a child. status is as in waitpid(2).",
 )
 ZYGOTE_READY = _row(
     99,
@@ -713,8 +781,8 @@ ZYGOTE_READY = _row(
     "zygote",
     "zygote",
     "node",
-    _unseen("pid"),
-    "Imports are done, forking takes 2 ms from here on.",
+    _unchecked("pid"),
+    "The zygote has finished its imports, so a fork now takes 2 ms.",
 )
 GUARD = _row(
     100,
@@ -722,9 +790,9 @@ GUARD = _row(
     "zygote",
     "node",
     "zygote",
-    _unseen("process", "slot"),
-    "This worker hosts actors: it stands still while its slot of the table of leases is over."
-    " The first one carries that table.",
+    _unchecked("process", "slot"),
+    "Fencing: this worker runs actors, and must be paused while its slot in the lease"
+    " table is expired. The first such message carries the descriptor of that table.",
 )
 
 

@@ -1,8 +1,8 @@
-"""The name of an actor's method on the wire, read for people.
+"""Parses the method field of an actor call.
 
-What    A name, "name@group", or packed [name, group, options of the call], perhaps with the mark of
-        a call that may come again (zray/actors/replay/idempotency_keys.py).
-Never   believes a stranger: brokers/peers/authorization.py checks what gateways say.
+The field is a name, "name@group", or the packed array [name, group, call options], which may also
+have an idempotency key (actors/replay/idempotency_keys.py). The functions trust their input:
+brokers/peers/authorization.py validates the calls of gateways.
 """
 
 from typing import Any
@@ -11,11 +11,11 @@ from .packing import unpackb
 
 
 def group_of(method: Any) -> str:
-    """Return the concurrency group that a call names; "": the default one, or the method's own."""
+    """Return the call's concurrency group, or "" for the method's own or the default group."""
     return str(unpackb(method)[1] if isinstance(method, bytes) else method.partition("@")[2])
 
 
 def name_of(method: Any) -> str:
-    """Return the name of a method, whatever else its wire name has in it."""
+    """Return the bare name of the method."""
     name = unpackb(method)[0] if isinstance(method, bytes) else method.partition("@")[0]
     return str(name)

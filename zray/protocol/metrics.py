@@ -1,8 +1,8 @@
-"""Users' own figures on their way to the node: what one of them has.
+"""The wire format of user-defined metrics.
 
-What    A row is [kind, name, description, tags, boundaries, values]: of a counter what was added,
-        of a gauge the value, of a histogram how many fell into each bucket and their sum.
-Never   keeps one (zray/client/metrics.py and brokers/telemetry/metrics.py do).
+A row is [kind, name, description, tags, boundaries, values]. The values are the increment for a
+counter, the current value for a gauge, and the count of each bucket followed by the sum for a
+histogram.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ COUNTER, GAUGE, HISTOGRAM = 0, 1, 2
 
 
 def is_metrics(rows: Any) -> bool:
-    """Rows of a METRICS."""
+    """Check the rows of a METRICS message."""
     return type(rows) is list and len(rows) <= METRIC_ROWS_MAX and all(map(_is_row, rows))
 
 

@@ -1,8 +1,7 @@
-"""Outcomes: what became of a task, in bytes that travel and rest unopened.
+"""Outcomes: the serialized result of a task, which is a value, an error or a location.
 
-What    The first byte says what follows. 0x80 (every pickle's first byte): the value itself;
-        so the common outcome needs no wrapping. Otherwise a tag of this module.
-Never   unpickles.
+The first byte is a tag. Every pickle starts with 0x80, so the common case, a pickled value, needs
+no wrapper. Nodes store and forward outcomes without unpickling them.
 """
 
 from .packing import packb, unpackb
@@ -16,36 +15,36 @@ ELSEWHERE = 0x06
 RECORD = 0x09
 """An argument record (arguments.py). The tags 0x05, 0x07 and 0x08 are retired."""
 VALUES = frozenset((PICKLE, BLOB))
-"""Outcomes that are the value itself, and lie in no store."""
+"""The tags of outcomes that contain the value itself instead of a location."""
 
 _ERROR, _STORED, _HOLDING = bytes([ERROR]), bytes([STORED]), bytes([HOLDING])
 ELSEWHERE_OUTCOME = bytes([ELSEWHERE])
-"""The value exists, ask the node where."""
+"""The value exists, but the reader must ask its node for the location."""
 AT_NODE = bytes([ELSEWHERE, 0])
-"""The same among arguments, of a value that is in no store: the node has it, and says it."""
+"""The same in an argument record, for an inline value: the node replies with the value itself."""
 
 DATA_HEAD = bytes([BLOB, 1, 4])
-"""How a blob begins whose codec is data: nothing in it is a pickle
+"""The prefix of a blob in the data codec, which contains no pickle
 (zray/serialization/safe_codec.py)."""
 
 
 def is_data(blob: bytes) -> bool:
-    """Return whether the reader of these bytes unpickles nothing, whatever they hold."""
+    """Return whether these bytes are decoded without unpickling, whatever they contain."""
     return blob[:3] == DATA_HEAD
 
 
 def error(encoded_exception: bytes) -> bytes:
-    """Outcome of a task that raised."""
+    """Return the outcome of a task that raised."""
     return _ERROR + encoded_exception
 
 
 ON_DISK = 1 << 44
-"""Offsets from here on are of extents on disk (zray/store/fallback_allocation.py). No segment is
-that large."""
+"""Offsets from here on refer to extents on disk (zray/store/fallback_allocation.py). No segment is
+this large."""
 
 
 def stored(offset: int, nbytes: int) -> bytes:
-    """Outcome that lies in the node's segment."""
+    """Return the outcome of a value in the node's shared memory."""
     packed: bytes = packb((offset, nbytes))
     return _STORED + packed
 
@@ -57,12 +56,12 @@ def stored_location(outcome: bytes) -> tuple[int, int]:
 
 
 def holding(contained: list[bytes], outcome: bytes) -> bytes:
-    """Outcome whose value contains references; their holds travel with it."""
+    """Wrap an outcome with the ids of the references that its value contains and keeps alive."""
     packed: bytes = packb((contained, outcome))
     return _HOLDING + packed
 
 
 def held(outcome: bytes) -> tuple[list[bytes], bytes]:
-    """Return (contained ids, inner outcome) of a HOLDING outcome."""
+    """Return (contained ids, inner outcome) of a WITH_REFS outcome."""
     contained, inner = unpackb(outcome[1:])
     return contained, inner

@@ -1,8 +1,6 @@
-"""msgpack with types: packb for plain values, unpackb for what a peer sent.
+"""Typed wrappers around msgpack, for plain values only.
 
-What    The functions of msgpack that zray uses, declared as what they are, and a quicker one for
-        lists of long bytes.
-Never   packs anything but plain types: user values are pickled (zray/serialization).
+User values are pickled instead (zray/serialization).
 """
 
 import struct
@@ -15,27 +13,27 @@ from zray.errors import RemoteProtocolError
 
 _Packer: Any = msgpack.Packer
 _LENGTH32 = struct.Struct(">BI")
-"""What stands before a list, or before bytes, whatever their length."""
+"""The msgpack header of an array or a byte string, with a 32-bit length."""
 _LONG_BYTES_MIN = 1024
 
 
 def packb(value: Any) -> bytes:
-    """Return a value's bytes: msgpack.packb() without options, for two thirds of its time."""
+    """Do as msgpack.packb() without options does, in two thirds of the time."""
     packed: bytes = _Packer().pack(value)
     return packed
 
 
 def packer() -> Callable[[Any], bytes]:
-    """Return what does as packb() does in two thirds of its time, for one thread alone."""
+    """Return a function like packb() that is a third faster again, but is not thread-safe."""
     pack: Callable[[Any], bytes] = _Packer().pack
     return pack
 
 
 def pack_bytes(values: Sequence[bytes]) -> bytes:
-    """Return what packb() does for a list of bytes; where they are long, in a third of the time.
+    """Pack a list of byte strings as packb() does, three times faster if they are long.
 
-    The packer copies each as often as its buffer has to grow. The first one tells for all: they
-    are of calls of one function.
+    The msgpack packer copies its buffer each time that it grows. Only the first value's length is
+    checked, because all values come from calls of one function.
     """
     if not values or len(values[0]) < _LONG_BYTES_MIN:
         return packb(values)
@@ -49,12 +47,12 @@ unpackb = cast("Callable[..., Any]", msgpack.unpackb)
 
 
 def unpack_plain(packed: bytes) -> Any:
-    """Return what msgpack has packed.
+    """Unpack msgpack bytes from a peer.
 
     Raises:
         RemoteProtocolError: the bytes are not msgpack.
     """
     try:
         return unpackb(packed, strict_map_key=False)
-    except Exception as error:  # msgpack raises a dozen types for malformed input
+    except Exception as error:  # msgpack raises a dozen types for malformed input.
         raise RemoteProtocolError(f"bytes that are not msgpack: {error}") from None

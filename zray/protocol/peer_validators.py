@@ -1,8 +1,6 @@
-"""What fields of messages between nodes may be, where a number or an id does not say it.
+"""Validators for the fields of peer messages, in the style of validators.py.
 
-What    Checks as those of validators.py: names of jobs, groups and functions, addresses, lengths,
-        outcomes, a row of the load table, a greeting.
-Never   raises; changes a value; says of whom a node may speak (peer_messages.py).
+They check only the form of a value. authorization.py checks which ids a peer may name.
 """
 
 from __future__ import annotations
@@ -40,39 +38,38 @@ is_texts = list_of(is_text)
 
 
 def is_node(value: Any) -> bool:
-    """The id of a node."""
     return is_process(value) and node_of(value) == value
 
 
 def is_job(value: Any) -> bool:
-    """A job: the id of its driver in hex."""
+    """Check a job id, which is the id of its driver in hex."""
     return type(value) is str and re.fullmatch(_JOB, value) is not None
 
 
 def is_group(value: Any) -> bool:
-    """A placement group."""
+    """Check a placement group id."""
     return type(value) is bytes and len(value) == GROUP_ID_BYTES
 
 
 def is_function(value: Any) -> bool:
-    """The hash of a function or class."""
+    """Check the hash of a function or class."""
     return type(value) is bytes and len(value) == _FUNCTION_BYTES
 
 
 def is_length(value: Any) -> bool:
-    """Of an object in bytes; -1: of nothing but what it contains, or unknown."""
+    """Check an object size in bytes; -1 means unknown, or nested references only."""
     return type(value) is int and -1 <= value < COUNT_MAX
 
 
 def is_foreign_outcome(value: Any) -> bool:
-    """An outcome of another node; one that lies in *our* memory is not its to tell."""
+    """Check an outcome from another node, which must not point into this node's shared memory."""
     if type(value) is not bytes:
         return False
     if value[:1] != bytes((outcome.HOLDING,)):
         return value[:1] != bytes((outcome.STORED,))
     try:
         contained, inner = outcome.held(value)
-    except Exception:  # msgpack raises a dozen types for malformed input
+    except Exception:  # msgpack raises a dozen types for malformed input.
         return False
     return is_objects(contained) and is_bytes(inner) and inner[:1] not in _NOT_IN_A_HOLDING
 
@@ -81,12 +78,12 @@ _by_caller = or_none(dict_of(is_process, is_count))
 
 
 def is_begun(value: Any) -> bool:
-    """The last call that had begun in a life, by caller; null: nobody knows; -1: none is lost."""
+    """Check the last started call of each caller; None if unknown, -1 if no call was lost."""
     return (type(value) is int and value == -1) or _by_caller(value)
 
 
 def is_address(value: Any) -> bool:
-    """Where a node is reached: it will be dialled."""
+    """Check a node's address, which this node will connect to."""
     return (
         type(value) is str
         and len(value) <= _ADDRESS_LEN_MAX
@@ -95,12 +92,12 @@ def is_address(value: Any) -> bool:
 
 
 def is_leader(value: Any) -> bool:
-    """Address of the node beside which the GCS leads; empty: of none."""
+    """Check the address of the GCS leader's node, which is empty if there is no leader."""
     return value == "" or is_address(value)
 
 
 def _is_name(value: Any) -> bool:
-    """What a node is called among bulk peers."""
+    """Check a node's name on the bulk port."""
     return type(value) is bytes and 0 < len(value) <= _NAME_BYTES_MAX
 
 
@@ -108,7 +105,7 @@ _is_labels = dict_of(is_text, is_text)
 
 
 def is_load(value: Any) -> bool:
-    """A row of the load table, as NodeLoad.fields() (brokers/resources/load_table.py) writes it."""
+    """Check a load report, as NodeLoad.fields() writes it (brokers/resources/load_table.py)."""
     if type(value) is not list or len(value) != 11:
         return False
     node, incarnation, revision, total, available, labels, *numbers, state = value
@@ -126,7 +123,7 @@ def is_load(value: Any) -> bool:
 
 
 def _with(**fields: Check) -> Check:
-    """Return the check of a dict with at least these keys, all of them text."""
+    """Return a validator for a dict with string keys that has at least these fields."""
     return lambda value: (
         type(value) is dict
         and all(type(name) is str for name in value)
@@ -157,5 +154,5 @@ _is_welcome = _with(
 
 
 def is_greeting(value: Any) -> bool:
-    """Who somebody is and what it has, or why it does not let us in."""
+    """Check the details of LINK_HELLO: a description of the peer, or its reason for a rejection."""
     return _is_refusal(value) or _is_welcome(value)

@@ -1,30 +1,25 @@
-"""Why a process asks where an object is.
-
-What    Purpose goes with LOCATE: it says whether the value is to come to this node, and how soon.
-Never   knows who asks.
-"""
+"""The purpose of a LOCATE request, which decides whether and how urgently an object is pulled."""
 
 from enum import IntEnum
 from typing import Any
 
 
 class Purpose(IntEnum):
-    """The lower is the more urgent: of several that ask, the lowest counts."""
+    """A priority: lower is more urgent, and the most urgent request for an object counts."""
 
     GET = 0
-    """Somebody waits for the value now."""
+    """A process is waiting for the value now."""
     ARGUMENT = 1
-    """A task or call that is about to begin needs it."""
+    """A task or call that is about to start needs the value."""
     PREFETCH = 2
-    """A task that waits behind another will need it."""
+    """A queued task will need the value."""
     PLACE = 3
-    """Nobody needs the value here: that there is one is all that is asked."""
+    """The process only needs to know that the value exists somewhere."""
 
 
 PULLED = (Purpose.GET, Purpose.ARGUMENT, Purpose.PREFETCH)
-"""For these the value comes here."""
+"""The purposes for which the node pulls the value."""
 
 
 def is_purpose(value: Any) -> bool:
-    """Return whether a field of a message is a purpose."""
     return type(value) is int and Purpose.GET <= value <= Purpose.PLACE

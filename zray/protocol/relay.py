@@ -1,10 +1,9 @@
-"""What a process says to one of another node, as the nodes between them carry it.
+"""Envelopes for messages that nodes relay between processes on different nodes.
 
-What    seal() makes envelopes of a message: who it is for, who it is from, a piece of it.
-        Reassembly makes messages of them again. Nodes read the two addresses and nothing else;
-        a message longer than one envelope goes in pieces, so that no way has to bear all of it at
-        once and small messages of others pass between them.
-Never   believes the source: each node checks those that it is told by its own side.
+An envelope has the destination, the source, a fragment number and a fragment of the message. Nodes
+read only the two addresses, and each node verifies the source of the envelopes that its own
+processes send. A long message is fragmented, so that no hop buffers all of it and small messages
+can pass between the fragments.
 """
 
 from __future__ import annotations
@@ -25,21 +24,15 @@ _HEAD_BYTES = _HEAD.size
 _PIECE = struct.Struct("<I")
 _PIECE_AT = 2 * PROCESS_ID_BYTES
 _MORE = 1
-"""Of a piece: another one follows. The bits above it count the pieces from 0."""
+"""The "more fragments" bit. The bits above it hold the fragment number, starting at 0."""
 _NODE_ITSELF = bytes(PROCESS_ID_BYTES - NODE_PREFIX_BYTES)
 _WHOLE = bytes(_PIECE.size)
 _BYTES_BEGIN = {0xC4: 2, 0xC5: 3, 0xC6: 5}
-"""How long that is which msgpack writes before bytes, by its first byte."""
+"""The length of the msgpack header of a byte string, by its first byte."""
 
 
 def seal(destination: ProcessId, source: ProcessId, frames: Sequence[bytes]) -> list[bytes]:
-    """Return the envelopes of one message, in the order in which they are to be sent.
-
-    Args:
-        destination: process it is for.
-        source: process (or node) it is from.
-        frames: header and payloads.
-    """
+    """Return the envelopes for a message (its header and payloads), in sending order."""
     body = packb(frames)
     if len(body) <= ENVELOPE_BYTES_MAX:
         return [destination + source + _WHOLE + body]
@@ -53,66 +46,64 @@ def seal(destination: ProcessId, source: ProcessId, frames: Sequence[bytes]) -> 
 
 
 def check_envelope(envelope: bytes | memoryview, source: bytes) -> None:
-    """Raise RemoteProtocolError where it has no head, or is of somebody else.
+    """Raise RemoteProtocolError if an envelope has an invalid size or the wrong source.
 
     Args:
-        envelope: as it came.
-        source: what the id of its source begins with: all of a process's, or its node's part.
+        source: the required prefix of the source id: a whole process id, or a node's prefix.
     """
     if (
         type(envelope) not in (bytes, memoryview)
         or not _HEAD_BYTES < len(envelope) <= _HEAD_BYTES + ENVELOPE_BYTES_MAX
         or envelope[PROCESS_ID_BYTES : PROCESS_ID_BYTES + len(source)] != source
     ):
-        raise RemoteProtocolError("an envelope of somebody else than its sender")
+        raise RemoteProtocolError("an envelope that is malformed or whose source is not its sender")
 
 
 def destination_of(envelope: bytes | memoryview) -> ProcessId:
-    """Return the process that an envelope is for."""
     return bytes(envelope[:PROCESS_ID_BYTES])
 
 
 def source_of(envelope: bytes | memoryview) -> ProcessId:
-    """Return the process that an envelope is from."""
     return bytes(envelope[PROCESS_ID_BYTES:_PIECE_AT])
 
 
 def kind_of(envelope: bytes | memoryview) -> int | None:
-    """Return the kind of the message that an envelope begins; None: it has a later piece of one."""
+    """Return the kind of the message in an envelope, or None if this is not the first fragment."""
     if int.from_bytes(envelope[_PIECE_AT:_HEAD_BYTES], "little") >> 1:
         return None
-    # A list of frames, and the first of them a list as well: [version, kind, ...].
+    # The body is a list of frames, and the first frame is the packed list [version, kind, ...].
     kind_at = _HEAD_BYTES + 1 + _BYTES_BEGIN[envelope[_HEAD_BYTES + 1]] + 2
     return envelope[kind_at]
 
 
 def destination_node(envelope: bytes) -> NodeId:
-    """Return the node of the process that it is for."""
     return envelope[:NODE_PREFIX_BYTES] + _NODE_ITSELF
 
 
 class Reassembly:
-    """Messages of other nodes' processes, of envelopes in the order of each source.
+    """Reassembles messages from envelopes, which arrive in order from each source.
 
-    An envelope may be added again, with those that followed it: whoever was cut off begins again.
+    Adding an envelope again, together with those after it, is idempotent. A reader that was
+    interrupted by an exception can therefore start over.
     """
 
     def __init__(self) -> None:
         self._begun: dict[ProcessId, list[memoryview]] = {}
-        """By source: the pieces of a message that are here."""
+        """The fragments of the incomplete message of each source."""
         self._ended: list[ProcessId] = []
 
     @staticmethod
     def is_whole(envelope: bytes) -> bool:
-        """Return whether an envelope has all of a message."""
+        """Return whether an envelope contains a complete message."""
         return envelope[_PIECE_AT:_HEAD_BYTES] == _WHOLE
 
     def add(self, envelope: bytes) -> tuple[ProcessId, bytes, list[bytes]] | None:
-        """Return (source, header, payloads) where this envelope completes a message.
+        """Add an envelope, and return (source, header, payloads) if it completes a message.
 
-        A first piece ends what its source has left incomplete: its node's link broke off there.
+        A first fragment discards the source's incomplete message, whose rest was lost with a link.
 
-        Raises RemoteProtocolError where it is malformed, or a piece that follows none.
+        Raises:
+            RemoteProtocolError: the envelope is malformed, or an earlier fragment is missing.
         """
         if envelope[_PIECE_AT:_HEAD_BYTES] == _WHOLE:
             source = envelope[PROCESS_ID_BYTES:_PIECE_AT]
@@ -120,50 +111,52 @@ class Reassembly:
                 self._begun.pop(source, None)
             return source, *_opened(memoryview(envelope)[_HEAD_BYTES:])
         if len(envelope) < _HEAD_BYTES:
-            raise RemoteProtocolError("an envelope without a head")
+            raise RemoteProtocolError("an envelope without a header")
         return self._add_piece(envelope)
 
     @staticmethod
     def continues(envelope: bytes) -> bool:
-        """Return whether an envelope has a later piece of a message, not its first or only one."""
+        """Return whether an envelope contains a fragment other than the first."""
         return bool(int.from_bytes(envelope[_PIECE_AT:_HEAD_BYTES], "little") >> 1)
 
     def _add_piece(self, envelope: bytes) -> tuple[ProcessId, bytes, list[bytes]] | None:
-        _destination, source, piece = _HEAD.unpack_from(envelope)
+        _destination, source, fragment = _HEAD.unpack_from(envelope)
         before = self._begun.get(source, [])
-        number = piece >> 1
+        number = fragment >> 1
         if number > len(before):
             self._begun.pop(source, None)
-            raise RemoteProtocolError(f"piece {number} of a message, after {len(before)}")
-        pieces = [*before[:number], memoryview(envelope)[_HEAD_BYTES:]]
-        if not piece & _MORE:
+            raise RemoteProtocolError(
+                f"fragment {number} of a message arrived after only {len(before)} fragments"
+            )
+        fragments = [*before[:number], memoryview(envelope)[_HEAD_BYTES:]]
+        if not fragment & _MORE:
             self._ended.append(source)
-            return source, *_opened(b"".join(pieces))
-        if sum(map(len, pieces)) > EDGE_MESSAGE_BYTES_MAX:
+            return source, *_opened(b"".join(fragments))
+        if sum(map(len, fragments)) > EDGE_MESSAGE_BYTES_MAX:
             self._begun.pop(source, None)
             raise RemoteProtocolError(f"a message of more than {EDGE_MESSAGE_BYTES_MAX} bytes")
-        self._begun[source] = pieces
+        self._begun[source] = fragments
         return None
 
     def settle(self) -> None:
-        """What has been returned is in good hands: let go of its pieces."""
+        """Release the fragments of completed messages, once the caller has safely stored those."""
         while self._ended:
             self._begun.pop(self._ended[-1], None)
             self._ended.pop()
 
     def forget(self, source: ProcessId) -> None:
-        """A process is gone: what it has begun to say will not be ended."""
+        """Discard the incomplete message of a process that has died."""
         self._begun.pop(source, None)
 
 
 def _opened(body: bytes | memoryview) -> tuple[bytes, list[bytes]]:
     try:
         frames = unpackb(body)
-    except Exception as error:  # msgpack raises a dozen types for malformed input
+    except Exception as error:  # msgpack raises a dozen types for malformed input.
         if succeeds(partial(unpackb, body)):
             raise
         raise RemoteProtocolError(f"an envelope that is not msgpack: {error}") from None
-    # Payloads are looked at by whoever decodes them; a header that is none is looked at by nobody.
+    # The decoder of each payload validates it later, but nothing else checks the header's type.
     if type(frames) is not list or not frames or type(frames[0]) is not bytes:
         raise RemoteProtocolError("an envelope without a message")
     return frames[0], frames[1:]

@@ -1,19 +1,21 @@
-"""Roles of the members of a cluster.
+"""The roles of cluster members (docs/explanation/threat-model.md).
 
-What    A role is that of the key a member shows; whoever shows the key of one may claim a lesser
-        one. A node may send all. A client is a node without resources, of a driver elsewhere: it
-        uses the cluster and never lends, never runs and never speaks for others. A gateway calls
-        the actors that the cluster has, and ships no code. A caller is no part of the cluster: a
-        program in any language, which calls what a gateway opens to it.
-Never   knows a message: who may send it stands in its row (peer_messages.py).
-Spec    docs/explanation/threat-model.md, "Roles".
+A member's key determines its role, and a member may claim a less privileged one. peer_messages.py
+lists the roles that may send each message.
+
+- A node may send every message.
+- A client is the resourceless node of a remote driver. It uses the cluster, but never grants
+  workers, runs work or acts for other nodes.
+- A gateway calls existing actors and ships no code.
+- A caller is not part of the cluster. It is a program in any language that calls the actors which a
+  gateway exposes.
 """
 
 import enum
 
 
 class Role(enum.StrEnum):
-    """What the holder of a key may do."""
+    """The privileges that a key grants."""
 
     NODE = "node"
     CLIENT = "client"
@@ -22,13 +24,13 @@ class Role(enum.StrEnum):
 
 
 LINKED = (Role.NODE, Role.CLIENT, Role.GATEWAY)
-"""Who may connect to a node."""
+"""The roles that may connect to a node."""
 
 _RIGHTS = (Role.GATEWAY, Role.CLIENT, Role.NODE)
 
 
 def may_claim(key: Role, claimed: Role) -> bool:
-    """Return whether who shows a key of one role may act in another one: a lesser, or its own."""
+    """Return whether a key with one role may claim another: its own or a less privileged one."""
     if Role.CALLER in (key, claimed):
-        return False  # Nobody is one inside the cluster.
+        return False  # Callers connect only to gateways.
     return _RIGHTS.index(claimed) <= _RIGHTS.index(key)

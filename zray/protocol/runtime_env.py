@@ -1,9 +1,9 @@
-"""What a process of user code has around it, as text among its environment variables.
+"""Encodes a runtime_env as environment variables.
 
-What    Nodes tell workers apart by their variables, a dict of strings. What else a runtime_env asks
-        for (folders, packages) is one more of them, ENVIRONMENT_VARIABLE, in JSON: so it goes
-        wherever work goes. Files in it are named "files:HASH:PLACE".
-Never   reads a file, or looks at what is in a folder.
+Nodes distinguish workers by their environment variables. The other parts of a runtime_env, such as
+directories and packages, are stored as JSON in one more variable, ENVIRONMENT_VARIABLE. They
+therefore follow the work to any node without a message of their own. Uploaded files are named
+"files:HASH:LOCATION".
 """
 
 import json
@@ -14,17 +14,18 @@ from .limits import ENVIRONMENT_SETUP_S
 
 ENVIRONMENT_VARIABLE = "ZRAY_ENVIRONMENT"
 GPU_VARIABLE = "ZRAY_HOLDS_GPUS"
-"""Of the processes of tasks and actors that hold GPUs, so that no others ever run in them."""
+"""The variable that marks workers for tasks and actors with GPUs, so that no other work uses
+them."""
 FILES = "files:"
 INSTALLERS = ("pip", "uv")
 HOOK = "worker_process_setup_hook"
-"""The part that is called in each process: "module.function", or the hash of its code."""
+"""The key of the hook that each process calls: "module.function", or the hash of its code."""
 LOGGING = "logging"
-"""The part that says how a process logs: of a job's LoggingConfig, not of a runtime_env."""
+"""The key of the logging configuration, which comes from the job's LoggingConfig."""
 
 
 class LocalFiles(NamedTuple):
-    """A local path that pip requirements refer to, as the submitter has found it."""
+    """A local path that pip requirements refer to, as the submitter sees it."""
 
     path: str
     is_file: bool
@@ -32,42 +33,44 @@ class LocalFiles(NamedTuple):
     """Whether it is the value of `--find-links`."""
     excludes: Sequence[str]
     fingerprint: str
-    """Tells a node whether it sees the same files at that path."""
+    """A digest that tells a node whether it sees the same files at that path."""
     archive: str
     """The name of the copy that was sent; "" if the files could not be sent."""
     problem: str
-    """Why the files could not be sent."""
+    """The reason why the files could not be sent."""
 
 
-def merged(inherited: Mapping[str, str], given: Mapping[str, Any]) -> dict[str, str]:
-    """Return the variables of what somebody submits.
+def merged(inherited: Mapping[str, str], runtime_env: Mapping[str, Any]) -> dict[str, str]:
+    """Return the environment variables of a new task or actor.
 
     Args:
-        inherited: variables of who submits it.
-        given: the runtime_env it is to have: its variables are added, each other part replaces
-            the inherited one.
+        inherited: the submitter's variables.
+        runtime_env: the requested environment. Its env_vars are added to the inherited ones, and
+            each other part replaces the inherited part.
     """
-    variables = {**inherited, **given.get("env_vars", {})}
-    own = {part: value for part, value in given.items() if part not in ("env_vars", "excludes")}
-    if own:
+    variables = {**inherited, **runtime_env.get("env_vars", {})}
+    overrides = {
+        part: value for part, value in runtime_env.items() if part not in ("env_vars", "excludes")
+    }
+    if overrides:
         parts = parts_of(inherited)
-        if any(installer in own for installer in INSTALLERS):
+        if any(installer in overrides for installer in INSTALLERS):
             parts = {part: value for part, value in parts.items() if part not in INSTALLERS}
-        variables[ENVIRONMENT_VARIABLE] = json.dumps({**parts, **own}, sort_keys=True)
+        variables[ENVIRONMENT_VARIABLE] = json.dumps({**parts, **overrides}, sort_keys=True)
     return variables
 
 
 def parts_of(variables: Mapping[str, str]) -> dict[str, Any]:
-    """Return what a process is to have beside its variables."""
+    """Return the parts of the runtime_env other than env_vars."""
     text = variables.get(ENVIRONMENT_VARIABLE)
-    found: dict[str, Any] = {} if text is None else json.loads(text)
-    return found
+    parts: dict[str, Any] = {} if text is None else json.loads(text)
+    return parts
 
 
 def setup_s(variables: Mapping[str, str]) -> float:
-    """Return how long it may take to install what a process needs, before it can begin.
+    """Return the timeout for installing a worker's packages, or 0 if there are none.
 
-    A node asks, of what a client has said: text that makes no sense needs no time.
+    The node calls this on input from a client, so malformed input returns 0 instead of raising.
     """
     try:
         parts = parts_of(variables)
@@ -79,12 +82,12 @@ def setup_s(variables: Mapping[str, str]) -> float:
     return limit_s if limit_s > 0 else float("inf")
 
 
-def files_name(digest: str, place: str) -> str:
-    """Return the name of files that were sent: by their hash, and where they are."""
-    return f"{FILES}{digest}:{place}"
+def files_name(digest: str, location: str) -> str:
+    """Return the name of uploaded files, given their hash and location."""
+    return f"{FILES}{digest}:{location}"
 
 
 def files_at(name: str) -> tuple[str, str]:
-    """Return the hash and the place of files by their name."""
-    _files, digest, place = name.split(":")
-    return digest, place
+    """Return the hash and the location in the name of uploaded files."""
+    _files, digest, location = name.split(":")
+    return digest, location

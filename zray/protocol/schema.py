@@ -1,8 +1,4 @@
-"""What a row of the table of messages has (messages.py), and how one is added.
-
-What    Message is a row; mail(), call() and tell() add one, and return its number.
-Never   names a message.
-"""
+"""The row types of the two message tables, and the functions that fill messages.py's table."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -13,29 +9,25 @@ from .authorization import Speaks
 from .roles import Role
 from .validators import Check, anything
 
-# What a row of the table of messages between nodes has (peer_messages.py).
-#
-# What    LinkMessage: number, senders, fields, and of whom it may speak.
-# Never   lists a message.
-
 
 @frozen
 class LinkMessage:
-    """One row of the table.
+    """A row in the table of peer messages.
 
     Args:
-        kind: its number.
-        name: that of the number's constant.
-        senders: the roles whose messages of this kind are taken.
-        fields: by name, with what each may be.
-        text: what it is for.
-        payload: what is in the frames behind the header.
-        payloads: how many there may be, at least and at most.
-        speaks: None: of nobody, or the machines know who may say it.
-        speaks_as_client: what clients and gateways have to keep to as well.
-        fenced: whether it waits until the HOLDs that were sent before it are counted, because
-            somebody may give up a reference when it comes.
-        since: version of the protocol.
+        kind: the message number.
+        name: the name of the constant for that number.
+        senders: the roles that may send the message.
+        fields: a validator for each field, by name.
+        text: the description for the reference manual.
+        payload: a description of the frames after the header.
+        payloads: the minimum and maximum number of those frames.
+        authorize: the check on the ids in the message. None if it names no id, or if its handler
+            does the check.
+        authorize_client: an additional check for messages from clients and gateways.
+        uses_barrier: whether the message waits until earlier ADD_REF messages are acknowledged,
+            because it may cause its receiver to release a reference.
+        since: the protocol version that introduced the message.
     """
 
     kind: int
@@ -56,19 +48,16 @@ class LinkMessage:
 
 @frozen
 class Message:
-    """One row of the table.
+    """A row in the table of messages within a node.
 
     Args:
-        kind: its number.
-        name: that of the number's constant.
-        channel: where it goes.
-        sender: who sends it.
-        receiver: who reads it.
-        fields: by name, with what each may be where a node reads it.
-        text: what it is for.
-        payload: what is in the frames behind the header.
-        is_request: its sender waits for ANSWER, always.
-        since: version of the protocol.
+        kind: the message number.
+        name: the name of the constant for that number.
+        fields: a validator for each field, by name. Only a node applies them.
+        text: the description for the reference manual.
+        payload: a description of the frames after the header.
+        is_request: whether the sender always waits for an RPC_REPLY.
+        since: the protocol version that introduced the message.
     """
 
     kind: int
@@ -84,33 +73,33 @@ class Message:
 
 
 rows: list[Message] = []
-"""The table, as messages.py fills it."""
+"""The table, which messages.py fills."""
 
 
-def row(kind: int, name: str, channel: str, *columns: Any, **more: Any) -> int:
-    """Add a row, and return its number."""
-    rows.append(Message(kind, name, channel, *columns, **more))
+def row(kind: int, name: str, channel: str, *columns: Any, **options: Any) -> int:
+    """Add a row to the table and return its message number."""
+    rows.append(Message(kind, name, channel, *columns, **options))
     return kind
 
 
-def mail(kind: int, name: str, sender: str, receiver: str, *columns: Any, **more: Any) -> int:
-    """Add a row of what goes to a mailbox."""
-    return row(kind, name, "mailbox", sender, receiver, *columns, **more)
+def mail(kind: int, name: str, sender: str, receiver: str, *columns: Any, **options: Any) -> int:
+    """Add a message that is sent over the transport."""
+    return row(kind, name, "mailbox", sender, receiver, *columns, **options)
 
 
-def call(kind: int, name: str, sender: str, *columns: Any, **more: Any) -> int:
-    """Add a row of what a process tells its node, or asks."""
-    return row(kind, name, "calls", sender, "node", *columns, **more)
+def call(kind: int, name: str, sender: str, *columns: Any, **options: Any) -> int:
+    """Add a message that a process sends on its RPC stream."""
+    return row(kind, name, "calls", sender, "node", *columns, **options)
 
 
-def tell(kind: int, name: str, receiver: str, *columns: Any, **more: Any) -> int:
-    """Add a row of what a node tells a process."""
-    return row(kind, name, "lifeline", "node", receiver, *columns, **more)
+def tell(kind: int, name: str, receiver: str, *columns: Any, **options: Any) -> int:
+    """Add a message that a node sends on a control channel."""
+    return row(kind, name, "lifeline", "node", receiver, *columns, **options)
 
 
 def unseen(*names: str) -> Mapping[str, Check]:
-    """Return fields that nobody looks at before they are used.
+    """Return fields that are not validated.
 
-    Processes believe their node, and those that showed its token.
+    A process trusts its node, and the processes that have presented a token from that node.
     """
     return dict.fromkeys(names, anything)

@@ -1,8 +1,7 @@
-"""The one check of sizes: what a user gives is measured before anything is sent of it.
+"""Checks the size of a user's value before any of it is sent.
 
-What    check_size() refuses a value beyond its limit, by the name under which the user knows it. A
-        message that is too long would otherwise end who sends it: its reader takes it for broken.
-Never   looks at numbers, or packs anything.
+The receiver of an oversized message treats the sender as broken and disconnects it. This check
+raises an error that names the value instead.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from zray.errors import OptionError
 
 
 def size_of(value: Any) -> int:
-    """Return about how many bytes a value of texts, bytes, lists and dicts has in a message."""
+    """Estimate the packed size of a value that consists of strings, bytes, lists and dicts."""
     if isinstance(value, str | bytes | bytearray | memoryview):
         return len(value)
     if isinstance(value, Mapping):
@@ -25,22 +24,21 @@ def size_of(value: Any) -> int:
 
 
 def check_size(
-    what: str,
+    name: str,
     value: Any,
     bytes_max: int,
     *,
     instead: str = "put() the data, and pass its reference",
     refusal: Callable[[str], Exception] = OptionError,
 ) -> None:
-    """Refuse a value that is larger than it may be.
+    """Raise an error if a value is larger than ``bytes_max``.
 
     Args:
-        what: its name, as the user knows it.
-        value: of texts, bytes, lists and dicts; or its size in bytes.
-        bytes_max: its limit.
-        instead: what to do with so much.
-        refusal: makes the error that is raised.
+        name: the name under which the user knows the value.
+        value: strings, bytes, lists and dicts, or a size in bytes.
+        instead: the advice at the end of the error message.
+        error_type: the exception to raise.
     """
     nbytes = value if type(value) is int else size_of(value)
     if nbytes > bytes_max:
-        raise refusal(f"{what} has {nbytes} bytes, and {bytes_max} are the most: {instead}")
+        raise refusal(f"{name} has {nbytes} bytes, but the limit is {bytes_max}: {instead}")

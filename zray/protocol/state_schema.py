@@ -1,9 +1,4 @@
-"""The classes of the state API and their columns: what can be listed, filtered and summed up.
-
-What    CLASSES has each class with its key, its columns, those shown with detail=True only, what a
-        summary counts by, and what it covers and what not.
-Never   has a row.
-"""
+"""The tables of the state API, with the columns that can be listed, filtered and summarized."""
 
 from __future__ import annotations
 
@@ -11,22 +6,22 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 OPERATORS = ("=", "!=")
-"""Of filters, as in Ray."""
+"""The filter operators, as in Ray."""
 
 
 @dataclass(frozen=True, slots=True)
 class StateClass:
-    """One class.
+    """The schema of one table.
 
     Args:
-        name: its plural.
-        key: the column that tells its rows apart.
-        columns: name to meaning.
-        detail: those that only detail=True shows.
-        counted_by: the columns a summary counts by.
-        covers: what is in it, and what is not.
-        alike_by: rows of several nodes that are the same in these columns become one.
-        added: the columns that are summed up then; others are those of the latest row.
+        name: the plural noun for its rows.
+        key: the column that identifies a row.
+        columns: the description of each column, by name.
+        detail: the columns that only detail=True shows.
+        counted_by: the columns that a summary groups by.
+        covers: a description of what the table includes and omits.
+        merge_by: rows from different nodes are merged if they are equal in these columns.
+        summed: the columns that a merge adds up. The others come from the latest row.
     """
 
     name: str
@@ -40,207 +35,221 @@ class StateClass:
 
     @property
     def all_columns(self) -> dict[str, str]:
-        """Every column, those of detail last."""
+        """Return all columns, with the detail columns last."""
         return {**self.columns, **self.detail}
 
 
-_NODE = "the node that it is on, in hex"
+_NODE = "the id of its node, in hex"
 
 _TASKS = StateClass(
     "tasks",
     "task_id",
     {
-        "task_id": "in hex; that of its first return's ref",
-        "name": "of the function, or Class.method",
-        "func_or_class_name": "the same",
+        "task_id": "the id in hex, equal to that of its first return value",
+        "name": "the function's name, or Class.method",
+        "func_or_class_name": "the same as name",
         "type": "NORMAL_TASK or ACTOR_TASK",
         "state": (
-            "PENDING_ARGS_AVAIL: waits for its arguments, in the process that submitted it."
-            " PENDING_NODE_ASSIGNMENT: waits for a worker, or for its actor to have one or to"
-            " catch up. SUBMITTED_TO_WORKER: waits at a worker."
-            " RUNNING, FINISHED, FAILED"
+            "PENDING_ARGS_AVAIL: waiting for its arguments in the submitting process."
+            " PENDING_NODE_ASSIGNMENT: waiting for a worker, or for its actor to start or"
+            " catch up. SUBMITTED_TO_WORKER: queued at a worker. RUNNING, FINISHED or"
+            " FAILED"
         ),
-        "job_id": "of the driver it works for, empty where that is not known any more",
-        "node_id": "of its worker; of its queue while it has none",
-        "worker_id": "in hex, empty while it has none",
-        "worker_pid": "0 while it has none",
-        "actor_id": "of an ACTOR_TASK",
+        "job_id": "the job that it belongs to; empty if that is no longer known",
+        "node_id": "the node of its worker, or of its queue while it has no worker",
+        "worker_id": "the worker's id in hex; empty while it has no worker",
+        "worker_pid": "the worker's pid; 0 while it has no worker",
+        "actor_id": "the actor of an ACTOR_TASK",
         "count": (
-            "1; more where one row stands for many: quick calls that ran one after the other, the"
-            " items of a waiting map, or what waits or runs in one process beyond the first 1000"
+            "the number of tasks in this row. It exceeds 1 for consecutive short calls,"
+            " for the items of a waiting map, and for the tasks of one process beyond the"
+            " first 1000"
         ),
-        "since_ms": "since when it runs or waits there, in ms since 1970; null where not known",
+        "since_ms": "when it entered this state, in ms since 1970; null if unknown",
     },
     {
         "owner_id": "the process that submitted it",
-        "required_resources": "amount by name, where its queue knows them",
-        "start_time_ms": "since 1970, where it has begun and that is known",
-        "end_time_ms": "the same of its end",
+        "required_resources": "the amount of each resource, if its queue knows them",
+        "start_time_ms": "the start time in ms since 1970, if known",
+        "end_time_ms": "the end time in ms since 1970, if known",
     },
     ("name", "type", "state"),
-    "What waits and runs, without exception: queues of nodes, workers, and what processes keep"
-    " until its arguments are there. What has ended only as far as the newest 20 000 events of"
-    " each node go back; a summary counts all since the nodes began. A task that its process is"
-    " about to send (2 ms at most) is in no row.",
+    "All waiting and running tasks: those in the queues of nodes and workers, and those"
+    " that wait for their arguments in the submitting process. Finished tasks are listed"
+    " only from the newest 20 000 events of each node, but a summary counts all since the"
+    " nodes started. A task that its process has not sent yet (for at most 2 ms) is not"
+    " listed.",
 )
 
 _ACTORS = StateClass(
     "actors",
     "actor_id",
     {
-        "actor_id": "in hex",
-        "class_name": "of its class",
+        "actor_id": "its id in hex",
+        "class_name": "the name of its class",
         "state": "DEPENDENCIES_UNREADY, PENDING_CREATION, ALIVE, RESTARTING or DEAD",
-        "name": "empty where it has none",
-        "ray_namespace": "where its name is looked up",
-        "job_id": "of the driver that made it",
-        "node_id": "of its worker, empty while it has none",
-        "pid": "of its worker, 0 where that is not known",
+        "name": "its name; empty if it has none",
+        "ray_namespace": "the namespace of its name",
+        "job_id": "the job that created it",
+        "node_id": "the node of its worker; empty while it has no worker",
+        "pid": "the pid of its worker; 0 if unknown",
     },
     {
-        "home_id": "the node that decides over its life",
-        "worker_id": "in hex",
+        "home_id": "its owner node, which manages its restarts",
+        "worker_id": "the id of its worker, in hex",
         "is_detached": "whether it outlives its driver",
-        "is_served": "whether it lives in a program that serves it, and not in a worker; null where"
-        " only a record tells of it",
-        "num_restarts": "how often it was started again",
-        "death_cause": "why it is dead, where that was recorded",
-        "required_resources": "amount by name",
+        "is_served": (
+            "whether it runs in a program that serves it instead of in a worker; null if only"
+            " a stored record of it remains"
+        ),
+        "num_restarts": "the number of restarts",
+        "death_cause": "the cause of death, if it was recorded",
+        "required_resources": "the amount of each resource",
     },
     ("class_name", "state"),
-    "Living actors of all nodes; dead ones as long as their home remembers them (10 000 a node),"
-    " and of dead nodes those with names, from the GCS.",
+    "The live actors of all nodes. Dead actors are listed while their owner node remembers"
+    " them (10 000 per node). For dead nodes, the GCS supplies the named actors.",
 )
 
 _OBJECTS = StateClass(
     "objects",
     "object_id",
     {
-        "object_id": "in hex",
-        "size_bytes": "of its value; 0 where that is not known or rides in messages",
+        "object_id": "its id in hex",
+        "size_bytes": "the size of its value; 0 if unknown or if the value is inline",
         "state": (
-            "IN_MEMORY, ON_DISK, ELSEWHERE (another node has it), INLINE (in messages), or PENDING"
+            "IN_MEMORY, ON_DISK, ELSEWHERE (on another node), INLINE (sent in messages) or PENDING"
         ),
         "node_id": _NODE,
-        "owner_id": "the process that made the ref",
+        "owner_id": "the process that created the reference",
     },
     {
-        "holders": "processes, nodes and objects that refer to it, and how often",
-        "pinned_by": "processes that may look at its memory",
-        "places": "other nodes that have it or fetch it",
+        "holders": "the processes, nodes and objects that reference it, with their counts",
+        "pinned_by": "the processes that may be reading its memory",
+        "places": "the other nodes that have a copy or are pulling one",
     },
     ("state",),
-    "Objects that a node keeps: those whose ref was passed on, results in shared memory, copies."
-    " One row for each node that keeps it. What a process has put or got and never passed on is"
-    " known to that process alone.",
+    "The objects that nodes track: those whose reference has left its owner, results in"
+    " shared memory, and copies. An object has one row for each node that tracks it. An"
+    " object whose reference never left its owner is known only to that process.",
 )
 
 _NODES = StateClass(
     "nodes",
     "node_id",
     {
-        "node_id": "in hex",
-        "state": "ALIVE, DRAINING or DEAD; SILENT where it lives and does not answer",
-        "state_message": "why it is not ALIVE",
-        "node_ip": "where it is reached",
-        "node_name": "its machine",
+        "node_id": "its id in hex",
+        "state": "ALIVE, DRAINING or DEAD; SILENT if it is alive but does not reply",
+        "state_message": "the reason why it is not ALIVE",
+        "node_ip": "its IP address",
+        "node_name": "the name of its host",
         "is_head_node": "whether it runs the GCS",
-        "resources_total": "amount by name",
-        "resources_available": "what of it is free",
-        "labels": "value by name",
-        "queued_tasks": "tasks that wait there",
-        "wait_s": "estimated time until a task queued there begins",
+        "resources_total": "the amount of each resource",
+        "resources_available": "the free amount of each resource",
+        "labels": "the value of each label",
+        "queued_tasks": "the number of tasks in its queue",
+        "wait_s": "the estimated time until a task queued there starts",
     },
     {
-        "address": "of its links",
-        "directory": "on its machine",
-        "pid": "of the node's process",
-        "start_time_ms": "since 1970",
-        "cpu_busy_s": "what all CPUs of its machine have worked together since that started",
-        "cpu_count": "how many it has",
-        "memory_used_bytes": "of its machine",
-        "memory_total_bytes": "the same",
-        "clock_ahead_s": "its clock less that of the node that was asked, where it was measured",
-        "bulk_address": "where objects are sent to it",
-        "versions": "of zray, Python and the packages that nodes must agree on, by name",
+        "address": "the address for peer links",
+        "directory": "its directory on its host",
+        "pid": "the pid of the node process",
+        "start_time_ms": "the start time in ms since 1970",
+        "cpu_busy_s": "the total busy time of all CPUs of its host since boot",
+        "cpu_count": "the number of CPUs of its host",
+        "memory_used_bytes": "the memory in use on its host",
+        "memory_total_bytes": "the total memory of its host",
+        "clock_ahead_s": "its clock minus that of the queried node, if measured",
+        "bulk_address": "the address for object transfers",
+        "versions": (
+            "the versions of zray, Python and the packages that nodes must agree on, by name"
+        ),
     },
     ("state",),
-    "Living nodes, and the dead ones that the GCS remembers (1000).",
+    "The live nodes, and the dead ones that the GCS remembers (the latest 1000).",
 )
 
 _JOBS = StateClass(
     "jobs",
     "job_id",
     {
-        "job_id": "in hex: the id of its driver",
-        "status": "RUNNING, SUCCEEDED, FAILED (it died, or ended with an error, or with an exit"
-        " status other than 0) or STOPPED. Linux before 6.15 does not tell how a program ends that"
-        " calls sys.exit(): there it has succeeded",
+        "job_id": "the id of its driver, in hex",
+        "status": (
+            "RUNNING, SUCCEEDED, FAILED (the driver died, raised an error or exited with a"
+            " nonzero status) or STOPPED. Linux before 6.15 does not report the status of a"
+            " program that calls sys.exit(), so such a job counts as SUCCEEDED there"
+        ),
         "entrypoint": "the driver's command line",
-        "start_time": "ms since 1970",
-        "end_time": "the same; 0 while it runs",
-        "node_id": "of its driver",
-        "driver_pid": "of its driver's process",
+        "start_time": "the start time in ms since 1970",
+        "end_time": "the end time in ms since 1970; 0 while it runs",
+        "node_id": "the node of its driver",
+        "driver_pid": "the pid of its driver",
     },
-    {"namespace": "of its named actors", "message": "why it failed, where that is known"},
+    {
+        "namespace": "the namespace of its named actors",
+        "message": "the reason why it failed, if known",
+    },
     ("status",),
-    "Drivers of all nodes, and of dead nodes what the GCS knows of them. Each node and the GCS keep"
-    " the latest 1 000 that have ended.",
+    "The drivers of all nodes. For dead nodes, the GCS supplies the jobs. Each node and"
+    " the GCS keep the latest 1 000 finished jobs.",
 )
 
 _WORKERS = StateClass(
     "workers",
     "worker_id",
     {
-        "worker_id": "in hex",
-        "pid": "0 until it has been forked",
-        "state": "STARTING, IDLE, RUNNING, LEASED (a process sends it tasks itself), or BLOCKED",
-        "runs": "the function or class it was given last",
+        "worker_id": "its id in hex",
+        "pid": "its pid; 0 until it has been forked",
+        "state": "STARTING, IDLE, RUNNING, LEASED (a process sends it tasks directly) or BLOCKED",
+        "runs": "the function or class that it was given last",
         "node_id": _NODE,
-        "job_id": "the job it serves, empty where it has served none",
-        "outstanding_tasks": "tasks that it has and its node counts",
-        "lent_to": "the node that it works for, empty where that is its own",
-        "cpu_s": "CPU time that it has used",
-        "memory_bytes": "its own, without the object store and files that it shares",
+        "job_id": "the job that it serves; empty if it has served none",
+        "outstanding_tasks": "the number of its unfinished tasks that its node tracks",
+        "lent_to": "the node that has a remote lease on it; empty if there is none",
+        "cpu_s": "the CPU time that it has used",
+        "memory_bytes": "its private memory, without the object store and shared files",
     },
     {},
     ("state",),
-    "Worker processes of all nodes. A worker that is lent is in one row: its own node's.",
+    "The worker processes of all nodes. A worker under a remote lease is listed once, by"
+    " its own node.",
 )
 
 _GROUPS = StateClass(
     "placement_groups",
     "placement_group_id",
     {
-        "placement_group_id": "in hex",
-        "name": "empty where it has none",
-        "state": "PENDING, CREATED, RESCHEDULING (a node of it was lost)",
+        "placement_group_id": "its id in hex",
+        "name": "its name; empty if it has none",
+        "state": "PENDING, CREATED or RESCHEDULING (one of its nodes was lost)",
         "strategy": "PACK, SPREAD, STRICT_PACK or STRICT_SPREAD",
-        "creator_job_id": "of the driver it ends with, empty where it is detached",
-        "problem": "why no nodes could hold it, empty where some could",
+        "creator_job_id": "the job that it ends with; empty if it is detached",
+        "problem": "the reason why it fits on no set of nodes; empty if it fits",
     },
     {
         "is_detached": "whether it outlives its driver",
-        "bundles": "each with resources (amount by name), labels and node, empty while it has none",
+        "bundles": (
+            "the resources, labels and node of each bundle; the node is empty until it is placed"
+        ),
     },
     ("state",),
-    "Those that have not been removed.",
+    "The placement groups that have not been removed.",
 )
 
 _FUNCTIONS = StateClass(
     "functions",
     "name",
     {
-        "name": "of the function, or Class.method",
+        "name": "the function's name, or Class.method",
         "type": "NORMAL_TASK or ACTOR_TASK",
-        "ran": "tasks or calls that have ended",
-        "failed": "those of them that have raised, or were lost with their worker",
-        "busy_s": "how long all took together",
+        "ran": "the number of finished tasks or calls",
+        "failed": "the number of those that raised or were lost with their worker",
+        "busy_s": "their total running time",
     },
     {},
     ("type",),
-    "What has run since each node began. These numbers only grow. Beyond 1000 functions a node the"
-    ' others are counted as "other".',
+    "Totals since each node started, which only grow. Beyond 1000 functions on a node,"
+    ' further ones are counted as "other".',
     alike_by=("name", "type"),
     added=("ran", "failed", "busy_s"),
 )
@@ -250,24 +259,24 @@ _ERRORS = StateClass(
     "",
     {
         "kind": "RAISED by user code, WORKER_DIED or ACTOR_DIED",
-        "function": "function, Class.method or class",
-        "type": "of the error",
-        "message": "of the last one, its first line",
-        "count": "how often",
-        "last_time_ms": "since 1970",
-        "node_id": "where it was last",
-        "worker_pid": "the same",
+        "function": "the function, Class.method or class",
+        "type": "the type of the error",
+        "message": "the first line of the latest message",
+        "count": "the number of occurrences",
+        "last_time_ms": "the latest occurrence, in ms since 1970",
+        "node_id": "the node of the latest occurrence",
+        "worker_pid": "the pid of the worker of the latest occurrence",
     },
     {
-        "worker_id": "the same, in hex",
-        "place": "file and line that raised",
-        "first_time_ms": "since 1970",
-        "traceback": "of the last one: its end, 4 KiB at most",
+        "worker_id": "the worker of the latest occurrence, in hex",
+        "place": "the file and line that raised",
+        "first_time_ms": "the first occurrence, in ms since 1970",
+        "traceback": "the last 4 KiB of the latest traceback",
     },
     ("kind", "function", "type"),
-    "What was raised, also where nobody has asked for the result, and workers and actors that have"
-    " died unwanted, the newest first. Errors of one type from one line of one function are one"
-    " row. A node remembers the latest 500 kinds since it began.",
+    "Exceptions, including those of results that were never retrieved, and unexpected"
+    " deaths of workers and actors, newest first. Errors of one type from one line of one"
+    " function share a row. A node remembers the latest 500 rows since it started.",
     alike_by=("kind", "function", "type", "place"),
     added=("count",),
 )
@@ -277,14 +286,14 @@ _EVENTS = StateClass(
     "",
     {
         "kind": "task_executed, call_executed, worker_died, actor_state, …",
-        "time": "seconds since 1970, of the clock of its node",
+        "time": "seconds since 1970, by the clock of its node",
         "node_id": _NODE,
-        "fields": "name to value, by kind",
+        "fields": "the values by field name, which depend on the kind",
     },
     {},
     ("kind",),
-    "The newest events of each node's ring (1 000 000 a node), newest first; with filters, those"
-    " among the newest 20 000 of each node.",
+    "The newest events in each node's ring buffer (1 000 000 per node), newest first."
+    " Filters apply to the newest 20 000 events of each node.",
 )
 
 CLASSES: dict[str, StateClass] = {

@@ -1,9 +1,7 @@
-"""What fields of messages about work may be: batches and reports, options of functions and actors.
+"""Validators for fields about tasks and actors, in the style of validators.py.
 
-What    Checks as those of validators.py, for what processes tell their node. A machine may then
-        trust that an id has its length and a bound is an integer; whether the sender may use it is
-        still the machine's affair.
-Never   raises; changes a value.
+After validation, a state machine can rely on the type and size of each field. It must still check
+whether the sender may use an id.
 """
 
 from __future__ import annotations
@@ -51,12 +49,11 @@ _is_environment = dict_of(is_text, is_text)
 
 
 def is_integer(value: Any) -> bool:
-    """An integer, which may be below 0."""
+    """Check an integer that may be negative."""
     return type(value) is int and -COUNT_MAX < value < COUNT_MAX
 
 
 def is_task_number(value: Any) -> bool:
-    """What a client counts up itself."""
     return type(value) is int and 0 <= value <= TASK_NUMBER_MAX
 
 
@@ -65,7 +62,7 @@ BATCH_INPUTS = 7
 
 
 def is_batch(row: Any) -> bool:
-    """[class_no, first, count, low, high, mode, retries] of a SUBMIT, perhaps with inputs."""
+    """Check a SUBMIT row: [class_no, first, count, low, high, mode, retries], optional inputs."""
     if type(row) is not list or not 7 <= len(row) <= 8:
         return False
     if not all(type(field) is int for field in row[:7]) or not all(map(is_objects, row[7:])):
@@ -81,9 +78,9 @@ def is_batch(row: Any) -> bool:
 
 
 def is_report(row: Any) -> bool:
-    """[client, first, low, high, busy_us] of a FINISHED, perhaps with more.
+    """Check a FINISHED report: [client, first, low, high, busy_us].
 
-    That is the items of it that failed, and what a long one has used: see _is_used().
+    The failed items and the resource usage of a long task may follow.
     """
     if type(row) is not list or not 5 <= len(row) <= 7:
         return False
@@ -98,7 +95,7 @@ def is_report(row: Any) -> bool:
 
 
 def _is_used(row: Any) -> bool:
-    """[microseconds it took, those of CPUs or -1 where nobody knows, bytes of memory at most]."""
+    """Check [wall time in us, CPU time in us or -1 if unknown, peak memory in bytes]."""
     if type(row) is not list or len(row) != 3:
         return False
     wall_us, cpu_us, peak_bytes = row
@@ -114,12 +111,12 @@ def _are_failed_items(items: Any, low: int, high: int) -> bool:
 
 
 def is_taken_back(row: Any) -> bool:
-    """[client, first, low, high] of a RECLAIMED."""
+    """Check a STEAL_REPLY range: [client, first, low, high]."""
     return type(row) is list and len(row) == 4 and is_process(row[0]) and is_range(row[1:])
 
 
 def is_range(row: Any) -> bool:
-    """[first, low, high] of a RECONCILE."""
+    """Check a RECONCILE range: [first, low, high]."""
     if type(row) is not list or len(row) != 3:
         return False
     _first, low, high = row
@@ -127,12 +124,12 @@ def is_range(row: Any) -> bool:
 
 
 def is_events(value: Any) -> bool:
-    """Packed events of an EVENTS: a worker's that the ring keeps as they are."""
+    """Check the size of the packed events in EVENTS, which the node stores without decoding."""
     return type(value) is bytes and len(value) <= EVENTS_BATCH_BYTES_MAX
 
 
 def _text_of(characters_max: int) -> Check:
-    """A string of so many characters at most; one of bytes has no more of these."""
+    """Return a validator for a string of at most this many characters."""
     return lambda value: type(value) is str and len(value) <= characters_max
 
 
@@ -147,11 +144,11 @@ _is_error = row_of(
 
 
 def is_tally(value: Any) -> bool:
-    """What an EVENTS sums up: [runs without an event, functions, errors, errors left out].
+    """Check the statistics in EVENTS: [runs without an event, functions, errors, omitted errors].
 
-    A function is [name, whether it is a method of an actor, ran, failed, seconds]; an error
-    [function, type, place, message, traceback, how often, when first]. A fifth entry may follow:
-    what long tasks and actors have used, [name, whether it is a class, *used] each.
+    A function is [name, is an actor method, ran, failed, seconds]. An error is [function, type,
+    location, message, traceback, count, first time]. An optional fifth entry has the resource usage
+    of long tasks and actors, each [name, is a class, *usage].
     """
     if type(value) is not list or len(value) not in (4, 5):
         return False
@@ -177,7 +174,7 @@ def _is_list(value: Any, check: Check, len_max: int) -> bool:
 
 
 def is_class_spec(row: Any) -> bool:
-    """A TaskSpec."""
+    """Check a packed TaskSpec."""
     if type(row) is not list or not _SPEC_FIELDS_MIN <= len(row) <= len(TaskSpec._fields):
         return False
     spec = TaskSpec(*row)
@@ -194,7 +191,7 @@ def is_class_spec(row: Any) -> bool:
 
 
 def _is_learnt(value: Any) -> bool:
-    """Resources of which a task or an actor is to have as much as its kind uses."""
+    """Check a list of the resources whose amounts the node estimates automatically."""
     return type(value) is list and len(value) <= 2 and all(each in (CPU, MEMORY) for each in value)
 
 
@@ -213,7 +210,7 @@ _ACTOR_DETAILS: dict[str, Check] = {
 
 
 def is_actor_details(details: Any) -> bool:
-    """An ActorSpec."""
+    """Check an ActorSpec."""
     return (
         type(details) is dict
         and all(map(is_text, details))
@@ -227,7 +224,7 @@ def is_actor_details(details: Any) -> bool:
 
 
 def _is_served(details: dict[str, Any]) -> bool:
-    """An object that lives in the program that says so: no node places, restarts or keeps it."""
+    """Check an actor that runs in the sender's own program, which no node places or restarts."""
     return (
         details["restarts"] == 0
         and not details["detached"]
@@ -239,23 +236,23 @@ def _is_served(details: dict[str, Any]) -> bool:
 
 
 def is_where(value: Any) -> bool:
-    """Which node something is to run on, as zray/options/placement.py writes it, or None.
+    """Check placement constraints as zray/options/placement.py writes them, or None.
 
-    [strategy, node, soft, label selector, group, wishes]; the last two, which may be missing, are
-    [group, bundle, whether its children run there too] or None, and a selector or None.
+    The form is [strategy, node, soft, label selector, group, soft label selector]. The last two may
+    be None or missing. The group is [group id, bundle index, capture_child_tasks].
     """
     if value is None:
         return True
     if type(value) is not list or not 4 <= len(value) <= 6:
         return False
-    strategy, node, soft, selector, group, wishes = (*value, None, None)[:6]
+    strategy, node, soft, selector, group, soft_selector = (*value, None, None)[:6]
     return (
         strategy in ("DEFAULT", "SPREAD")
         and (node == b"" or is_process(node))
         and type(soft) is bool
         and _is_selector(selector)
         and (group is None or _is_place_in_group(group))
-        and (wishes is None or _is_selector(wishes))
+        and (soft_selector is None or _is_selector(soft_selector))
     )
 
 

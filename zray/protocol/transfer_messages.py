@@ -1,15 +1,14 @@
-"""What two nodes say to each other on their bulk ports: who asks for which chunks of an object.
+"""The messages of the chunked object transfer between the bulk ports of two nodes.
 
-What    Five messages, each a msgpack array [version, kind, pull, ...]; CHUNK alone has a second
-        frame, the bytes themselves. `pull` is a number that the pulling node counts up: what
-        comes late, for a pull that has ended, is known by it and dropped. Chunk n of an object is
-        its bytes from n x CHUNK_BYTES on; the last one may be shorter.
-            ASK    puller -> source  send me these chunks, and tell me of more while you get them
-            CHUNK  source -> puller  the bytes of one
-            HAVE   source -> puller  I have a part of it: these I can't send yet, these are new
-            GONE   source -> puller  I can't help you with this pull
-            DROP   puller -> source  this pull is over
-Never   holds the bytes of a chunk.
+Each message is the msgpack array [version, kind, pull, ...]. Only CHUNK has a second frame, which
+holds the data. The puller numbers its pulls, so it can recognize and drop late messages for a pull
+that has ended. Chunk n starts at byte n * CHUNK_BYTES, and the last chunk may be shorter.
+
+    ASK    puller -> source  requests chunks, and updates on the source's progress
+    CHUNK  source -> puller  carries the data of one chunk
+    HAVE   source -> puller  lists the refused and the new chunks of a partial copy
+    GONE   source -> puller  reports that the source cannot serve this pull
+    DROP   puller -> source  ends the pull
 """
 
 from __future__ import annotations
@@ -25,10 +24,11 @@ from .limits import PROTOCOL_VERSION
 from .packing import packb, unpackb
 
 CHUNK_BYTES = 1 << 20
-"""The piece that an object travels in: larger ones stall what is behind them, smaller ones cost."""
+"""The unit of transfer. Larger chunks cause head-of-line blocking, and smaller ones add
+overhead."""
 
 ASK_CHUNKS_MAX = 4096
-"""Chunks that one ASK names; a longer list is a broken peer."""
+"""The maximum number of chunks in one ASK. A longer list is a protocol error."""
 
 _ASK, _CHUNK, _HAVE, _GONE, _DROP = range(1, 6)
 _NUMBER_MAX = (1 << 64) - 1
@@ -39,14 +39,13 @@ _REASON_CHARACTERS_MAX = 1000
 
 @dataclass(slots=True)
 class Ask:
-    """Send these chunks of an object.
+    """A request for chunks of an object.
 
     Attributes:
-        pull: the asker's number of this pull.
-        object: 16 bytes.
-        nbytes: length of the object as the asker knows it.
-        priority: 0 get, 1 argument, 2 prefetch.
-        chunks: numbers; empty to learn only whether the source is alive and what it has.
+        pull: the puller's number for this pull.
+        nbytes: the size that the puller expects the object to have.
+        priority: 0 for get, 1 for argument, 2 for prefetch.
+        chunks: the chunk numbers. An empty list probes whether the source is alive and what it has.
     """
 
     pull: int
@@ -58,7 +57,7 @@ class Ask:
 
 @dataclass(slots=True)
 class Chunk:
-    """The frame behind this one has the bytes of a chunk."""
+    """The header of a chunk, whose data is in the next frame."""
 
     pull: int
     chunk: int
@@ -66,12 +65,11 @@ class Chunk:
 
 @dataclass(slots=True)
 class Have:
-    """The source has not got all of it (yet).
+    """An update from a source that has only part of the object.
 
     Attributes:
-        pull: the asker's number.
-        refused: chunks asked for that are not there.
-        gained: chunks that are there, of which the asker was not told before.
+        refused: the requested chunks that the source does not have yet.
+        gained: the chunks that the source has and had not announced before.
     """
 
     pull: int
@@ -81,7 +79,7 @@ class Have:
 
 @dataclass(slots=True)
 class Gone:
-    """The source has nothing for this pull."""
+    """A notice that the source cannot serve this pull."""
 
     pull: int
     reason: str
@@ -89,7 +87,7 @@ class Gone:
 
 @dataclass(slots=True)
 class Drop:
-    """The asker needs nothing more for this pull."""
+    """A notice that the puller needs nothing more for this pull."""
 
     pull: int
 
@@ -98,12 +96,11 @@ Message = Ask | Chunk | Have | Gone | Drop
 
 
 def chunk_count(nbytes: int) -> int:
-    """Return how many chunks an object of ``nbytes`` has."""
     return -(-nbytes // CHUNK_BYTES)
 
 
 def chunk_span(nbytes: int, chunk: int) -> tuple[int, int]:
-    """Return (offset in the object, length), in bytes, of one of its chunks."""
+    """Return the offset and the length of a chunk, in bytes."""
     start = chunk * CHUNK_BYTES
     return start, min(CHUNK_BYTES, nbytes - start)
 
@@ -113,8 +110,8 @@ def pack(message: Message) -> bytes:
     match message:
         case Chunk(pull, chunk):
             return packb((PROTOCOL_VERSION, _CHUNK, pull, chunk))
-        case Ask(pull, identity, nbytes, priority, chunks):
-            return packb((PROTOCOL_VERSION, _ASK, pull, identity, nbytes, priority, chunks))
+        case Ask(pull, object_id, nbytes, priority, chunks):
+            return packb((PROTOCOL_VERSION, _ASK, pull, object_id, nbytes, priority, chunks))
         case Have(pull, refused, gained):
             fields = (_runs(refused), _runs(gained))
             return packb((PROTOCOL_VERSION, _HAVE, pull, *fields))
@@ -125,26 +122,26 @@ def pack(message: Message) -> bytes:
 
 
 def unpack(header: bytes) -> Message:
-    """Return the message of a header frame, every field checked.
+    """Decode and validate a header frame.
 
     Raises:
-        RemoteProtocolError: the bytes are no message of this version.
+        RemoteProtocolError: the bytes are not a message of this protocol version.
     """
     try:
         fields = unpackb(header, strict_map_key=False)
-    except Exception as error:  # msgpack raises a dozen types for malformed input
+    except Exception as error:  # msgpack raises a dozen types for malformed input.
         raise RemoteProtocolError(f"a bulk header that is not msgpack: {error}") from None
     if type(fields) is not list or len(fields) < 3 or fields[0] != PROTOCOL_VERSION:
         raise RemoteProtocolError(f"not a bulk header of version {PROTOCOL_VERSION}")
     _number(fields[2], _NUMBER_MAX)
     match fields[1:]:
-        case [1, pull, bytes(identity), nbytes, priority, list(chunks)]:
-            if len(identity) != OBJECT_ID_BYTES or len(chunks) > ASK_CHUNKS_MAX:
-                raise RemoteProtocolError("ASK names no object, or too many chunks at once")
+        case [1, pull, bytes(object_id), nbytes, priority, list(chunks)]:
+            if len(object_id) != OBJECT_ID_BYTES or len(chunks) > ASK_CHUNKS_MAX:
+                raise RemoteProtocolError("ASK has an invalid object id or too many chunks")
             count = chunk_count(_number(nbytes, _CHUNKS_MAX * CHUNK_BYTES))
             for chunk in chunks:
                 _number(chunk, count - 1)
-            return Ask(pull, identity, nbytes, _number(priority, 2), chunks)
+            return Ask(pull, object_id, nbytes, _number(priority, 2), chunks)
         case [2, pull, chunk]:
             return Chunk(pull, _number(chunk, _CHUNKS_MAX))
         case [3, pull, list(refused), list(gained)]:
@@ -160,12 +157,14 @@ def unpack(header: bytes) -> Message:
 
 def _number(value: Any, largest: int) -> int:
     if type(value) is not int or not 0 <= value <= largest:
-        raise RemoteProtocolError(f"a bulk header with {value!r} for a number up to {largest}")
+        raise RemoteProtocolError(
+            f"a bulk header has {value!r} in place of a number up to {largest}"
+        )
     return value
 
 
 def _runs(chunks: Iterable[int]) -> list[int]:
-    """Flatten chunks into [first, count, first, count ...]: what is there are mostly long runs."""
+    """Run-length encode chunk numbers as [first, count, first, count, ...]."""
     runs: list[int] = []
     after = -1
     for chunk in sorted(chunks):
@@ -178,10 +177,10 @@ def _runs(chunks: Iterable[int]) -> list[int]:
 
 
 def _numbers(runs: list[Any]) -> list[int]:
-    """Undo _runs. Bounded by what could be asked for: two numbers must not become a terabyte."""
+    """Undo _encode_runs(). The limit keeps two numbers from expanding to terabytes."""
     chunks: list[int] = []
     if len(runs) % 2:
-        raise RemoteProtocolError("HAVE with half a run of chunks")
+        raise RemoteProtocolError("HAVE has an incomplete run of chunks")
     for first, count in zip(runs[::2], runs[1::2], strict=True):
         _number(first, _CHUNKS_MAX)
         _number(count, _HAVE_CHUNKS_MAX)

@@ -1,9 +1,7 @@
-"""Resource amounts as whole numbers: one unit is 1/10000 of a CPU, a GPU, a byte or anything else.
+"""Resource amounts as fixed-point integers: a unit is 1/10000 of a CPU, GPU or other resource.
 
-What    Names of the built-in resources, those that stand for devices, and the conversion between
-        what users write (0.5) and what machines count (5000). Sums of units are exact, where sums
-        of floats drift. And what amounts may be in a message.
-Never   rounds up: a request is never counted as more than it says.
+Sums of units are exact, whereas sums of floats drift. Conversion rounds down, so a request never
+counts as more than the user asked for.
 """
 
 import math
@@ -18,7 +16,7 @@ CPU = "CPU"
 GPU = "GPU"
 MEMORY = "memory"
 STORE = "object_store_memory"
-"""Bytes of the object store: an amount of each node, for programs that ask how large it is."""
+"""The size of a node's object store in bytes, reported as a resource for programs that query it."""
 
 VISIBLE = {
     GPU: "CUDA_VISIBLE_DEVICES",
@@ -28,32 +26,32 @@ VISIBLE = {
     "RBLN": "RBLN_DEVICES",
     "neuron_cores": "NEURON_RT_VISIBLE_CORES",
 }
-"""Resources that stand for devices, and the variable that tells a process which ones it may use."""
+"""The resources that are devices, each with the variable that lists a process's visible devices."""
 
 
 def device_kind(device: str) -> str:
-    """Return the resource that a device is of: "TPU:0" is a TPU, what names no kind is a GPU."""
+    """Return the resource of a device: "TPU:0" is a TPU, and a name without a prefix a GPU."""
     kind, colon, _name = device.partition(":")
     return kind if colon and kind in VISIBLE else GPU
 
 
 def devices_of(kind: str, devices: Iterable[str]) -> list[str]:
-    """Return what the variable of this kind calls those of the devices that are of it."""
+    """Return the devices of one kind, named as that kind's environment variable expects."""
     return [each.removeprefix(f"{kind}:") for each in devices if device_kind(each) == kind]
 
 
 def to_units(amount: float) -> int:
-    """Return `amount` in units, rounded down to a whole one.
+    """Return `amount` in units, rounded down.
 
-    Raises ValueError where the amount is negative, not finite, too large, or smaller than one unit
-    without being zero.
+    Raises:
+        ValueError: the amount is negative, not finite, too large, or nonzero but below one unit.
     """
     if not math.isfinite(amount) or amount < 0:
         raise ValueError(f"{amount} is not a finite number >= 0")
     if isinstance(amount, int):
         units = amount * RESOURCE_UNITS
     else:
-        # The nudge undoes the error of binary floats: 0.0003 * 10000 is 2.9999999999999996.
+        # The epsilon corrects binary rounding: 0.0003 * 10000 is 2.9999999999999996.
         units = math.floor(amount * RESOURCE_UNITS + 1e-6)
     if units == 0 and amount > 0:
         raise ValueError(f"{amount} is smaller than {1 / RESOURCE_UNITS}, the smallest share")
@@ -63,7 +61,7 @@ def to_units(amount: float) -> int:
 
 
 def is_amounts(value: Any) -> bool:
-    """Return whether a field of a message is units by the name of the resource."""
+    """Check a dict that maps resource names to units."""
     if type(value) is not dict:
         return False
     for name, units in value.items():

@@ -7,11 +7,11 @@ from . import limits
 
 VERSION = "0.2.0"
 _EARLIER = {1: "zray 0.1.0", 2: "zray 0.1.0"}
-"""By protocol version."""
+"""The names of earlier releases, by protocol version."""
 
 
 def release_name(protocol: int | None = None) -> str:
-    """Return the release that speaks a protocol, by default ours: "zray 0.2.0 (protocol 3)"."""
+    """Name the release that uses a protocol, by default this one: "zray 0.2.0 (protocol 3)"."""
     if protocol is None:
         return f"zray {VERSION} (protocol {limits.PROTOCOL_VERSION})"
     return f"{_EARLIER.get(protocol, 'another release of zray')} (protocol {protocol})"

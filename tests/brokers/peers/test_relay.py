@@ -198,7 +198,7 @@ def test_what_comes_goes_to_the_processes_in_order_and_past_the_dead(world):
 
 
 def test_a_node_speaks_for_its_own_processes_alone(world):
-    with pytest.raises(RemoteProtocolError, match="somebody else"):
+    with pytest.raises(RemoteProtocolError, match="is not its sender"):
         world.relays.hand_over(C, say(AT_B, ME, b"liar"))
     assert world.delivered == []
 

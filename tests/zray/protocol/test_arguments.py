@@ -76,7 +76,7 @@ def test_references_nested_in_a_map_belong_to_no_single_item():
     [b"", b"\xc1", packb(7), packb([7]), packb([b"\x05\xc1"]), packb([b"\x09" + packb([])])],
 )
 def test_a_malformed_batch_is_refused(payload):
-    with pytest.raises(RemoteProtocolError, match="can't be read"):
+    with pytest.raises(RemoteProtocolError, match="malformed batch"):
         arguments.references_in_batch(payload, is_map=False)
     assert arguments.references_in_row([0, 1, 1, 0, 1, 0], payload) is None
 

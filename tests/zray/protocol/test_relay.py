@@ -69,7 +69,7 @@ def test_nothing_goes_on_with_a_message_that_another_one_has_ended():
     first, second, *_rest = seal(TO, ONE, [b"x" * 100])
     reassembly.add(first)
     assert opened(reassembly, *seal(TO, ONE, [b"whole"])) == [(ONE, [b"whole"])]
-    with pytest.raises(RemoteProtocolError, match="piece"):
+    with pytest.raises(RemoteProtocolError, match="fragment"):
         reassembly.add(second)
 
 
@@ -78,7 +78,7 @@ def test_a_gap_in_a_message_is_seen_and_the_next_message_is_whole():
     first, _second, *rest = seal(TO, ONE, [b"x" * 100])
     assert reassembly.add(first) is None
     for piece in rest:
-        with pytest.raises(RemoteProtocolError, match="piece"):
+        with pytest.raises(RemoteProtocolError, match="fragment"):
             reassembly.add(piece)
     assert opened(reassembly, *seal(TO, ONE, [b"y" * 100])) == [(ONE, [b"y" * 100])]
 
@@ -88,7 +88,7 @@ def test_what_a_dead_process_had_begun_is_not_ended_by_another_one():
     begun = seal(TO, ONE, [b"x" * 100])
     reassembly.add(begun[0])
     reassembly.forget(ONE)
-    with pytest.raises(RemoteProtocolError, match="piece"):
+    with pytest.raises(RemoteProtocolError, match="fragment"):
         reassembly.add(begun[1])
 
 
@@ -119,7 +119,7 @@ def test_an_envelope_is_its_sources_alone():
     check_envelope(envelope, ONE)
     check_envelope(memoryview(envelope), THERE[:4])
     for other in (TWO, TO, HERE[:4]):
-        with pytest.raises(RemoteProtocolError, match="somebody else"):
+        with pytest.raises(RemoteProtocolError, match="is not its sender"):
             check_envelope(envelope, other)
     for malformed in (b"", envelope[:20], envelope + bytes(17)):
         with pytest.raises(RemoteProtocolError):
