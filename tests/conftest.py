@@ -19,6 +19,7 @@ from typing import TextIO
 import pytest
 
 from tests.leaks import Snapshot
+from tests.slow import is_slow
 from tests.watchdog import time_limit
 
 STDERR = pytest.StashKey[TextIO]()
@@ -47,6 +48,16 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "node(**options): of init() for the fixtures of that name")
     config.addinivalue_line("markers", "any_driver: `node` is embedded, then reached by zray://")
     config.addinivalue_line("markers", "on_the_node(reason): left out for a zray:// driver")
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark the tests of slow files, and Hypothesis's state machines."""
+    tests = Path(__file__).parent
+    is_machine = item.name == "runTest"
+    if item.path.is_relative_to(tests) and (
+        is_machine or is_slow(str(item.path.relative_to(tests)))
+    ):
+        item.add_marker(pytest.mark.slow)
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:

@@ -11,6 +11,7 @@ Never   ends before all of them have ended, which Ctrl-C and SIGTERM ask them to
 from __future__ import annotations
 
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -20,6 +21,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
+
+from tests.slow import is_slow
 
 ROOT = Path(__file__).parents[2]
 COMPUTING = ("actors", "brokers", "property", "sim", "typing")
@@ -34,7 +37,9 @@ _LIMIT_S = 600
 """For each test that computes: the others may keep the CPUs for long."""
 _POLL_S = 0.1
 _FAILED = "v/cache/lastfailed"
-_INTERRUPTED, _BROKEN = 2, 3
+_SLOW_TEST = re.compile(r"mark\.slow|\.TestCase\b")
+"""Finds the files with some slow tests; tests/conftest.py marks Hypothesis's state machines."""
+_INTERRUPTED, _BROKEN, _NO_TESTS = 2, 3, 5
 """Exit statuses of pytest."""
 
 
@@ -49,22 +54,30 @@ class Part:
 
     files: tuple[str, ...]
     computes: bool
+    slow: bool
 
     def __str__(self) -> str:
         more = f" … {Path(self.files[-1]).name}" if len(self.files) > 1 else ""
         return self.files[0] + more
 
 
-def parts_of(root: Path, computing: Collection[str]) -> list[Part]:
-    """Return all files of tests below root/tests in parts."""
+def _is_in_suite(root: Path, path: Path, *, slow: bool) -> bool:
+    if is_slow(str(path.relative_to("tests"))):
+        return slow
+    return not slow or _SLOW_TEST.search((root / path).read_text(encoding="utf-8")) is not None
+
+
+def parts_of(root: Path, computing: Collection[str], *, slow: bool) -> list[Part]:
+    """Divide the files of the fast or the slow suite into parts."""
     found = (path.relative_to(root) for path in (root / "tests").rglob("test_*.py"))
     files = sorted(path for path in found if "node_modules" not in path.parts)
+    files = [path for path in files if _is_in_suite(root, path, slow=slow)]
     parts: list[Part] = []
     for folder, group in groupby(files, lambda path: path.parts[1]):
         names = [str(path) for path in group]
         size = _FILES_OF_LONG if folder in LONG else _FILES
         for at in range(0, len(names), size):
-            parts.append(Part(tuple(names[at : at + size]), folder in computing))
+            parts.append(Part(tuple(names[at : at + size]), folder in computing, slow))
     return sorted(parts, key=lambda part: part.files[0].split("/")[1] in LONG)
 
 
@@ -76,6 +89,7 @@ class Run:
         kept.mkdir()
         command = ["nice", "-n", "10" if part.computes else "0", sys.executable, "-m", "pytest"]
         command += ["--no-header", "--durations=5", "--durations-min=5", "-o", f"cache_dir={kept}"]
+        command += ["-m", "slow" if part.slow else "not slow"]
         if part.computes:
             command.append(f"--timeout={_LIMIT_S}")
         with open(kept / "log", "wb") as log:
@@ -97,6 +111,8 @@ class Run:
     def status(self) -> int:
         """Return its exit status. Where it says that tests failed, and names none, it died."""
         code = self.process.returncode
+        if code == _NO_TESTS:
+            return 0  # All of its tests are in the other suite.
         return _BROKEN if code == 1 and not self.failed() else code
 
     def tell(self) -> None:
@@ -177,10 +193,10 @@ def note_failed(cache: Path, ended: Iterable[Run]) -> list[str]:
     return found
 
 
-def run_all(root: Path, computing: Collection[str]) -> int:
+def run_all(root: Path, computing: Collection[str], *, slow: bool = False) -> int:
     """Run all tests below root/tests; those of some of its folders compute."""
     with tempfile.TemporaryDirectory() as kept:
-        runs = Runs(root, parts_of(root, computing), Path(kept))
+        runs = Runs(root, parts_of(root, computing, slow=slow), Path(kept))
         for signum in (signal.SIGINT, signal.SIGTERM):
             signal.signal(signum, runs.stop)
         runs.finish()
@@ -193,4 +209,4 @@ def run_all(root: Path, computing: Collection[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_all(ROOT, COMPUTING))
+    sys.exit(run_all(ROOT, COMPUTING, slow=sys.argv[1:] == ["--slow"]))

@@ -77,6 +77,7 @@ def test_every_link_leads_to_a_file():
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("name", pages_with_programs())
+@pytest.mark.slow
 def test_the_programs_of_a_page_run_and_print_what_it_says(name: str, tmp_path: Path):
     if not (ROOT / "brokers" / "node.py").exists():
         pytest.skip("brokers/node.py is not written yet")

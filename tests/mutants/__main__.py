@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.mutants.fault import Fault
@@ -15,6 +16,7 @@ from tests.mutants.faults import FAULTS
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("zray", "brokers", "actors", "tests")
 TEST_S = 120
+COPIES = 2
 
 
 def is_found(fault: Fault, tree: Path) -> bool:
@@ -38,21 +40,28 @@ def is_found(fault: Fault, tree: Path) -> bool:
     return done.returncode == 1
 
 
-def main() -> int:
-    """Return how many faults were not found."""
-    wanted = [fault for fault in FAULTS if all(word in fault.name for word in sys.argv[1:])]
+def survivors(faults: list[Fault]) -> int:
+    """Run these mutants in one copy of the project, and return how many survived."""
     missed = 0
-    with tempfile.TemporaryDirectory(prefix="zray-mutants-") as folder:
-        tree = Path(folder)
+    with tempfile.TemporaryDirectory(prefix="zray-mutants-") as directory:
+        tree = Path(directory)
         for name in FOLDERS:
             shutil.copytree(ROOT / name, tree / name, symlinks=True)
         shutil.copy(ROOT / "pyproject.toml", tree)
-        for fault in wanted:
-            found = is_found(fault, tree)
-            missed += not found
-            print(f"{'found ' if found else 'MISSED'}  {fault.name}", flush=True)
-    print(f"{len(wanted) - missed} of {len(wanted)} found")
+        for fault in faults:
+            killed = is_found(fault, tree)
+            missed += not killed
+            print(f"{'killed  ' if killed else 'SURVIVED'}  {fault.name}", flush=True)
     return missed
+
+
+def main() -> int:
+    """Run the mutants whose names contain the arguments; fail if one survives."""
+    wanted = [fault for fault in FAULTS if all(word in fault.name for word in sys.argv[1:])]
+    with ThreadPoolExecutor(COPIES) as pool:
+        missed = sum(pool.map(survivors, [wanted[first::COPIES] for first in range(COPIES)]))
+    print(f"{len(wanted) - missed} of {len(wanted)} mutants killed")
+    return 1 if missed else 0
 
 
 if __name__ == "__main__":

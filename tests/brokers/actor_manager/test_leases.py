@@ -105,6 +105,7 @@ TIMES = st.lists(st.floats(0.5, 9.0), max_size=2)
 
 @settings(max_examples=400, deadline=None)
 @given(RATES, st.lists(SPANS, max_size=4), TIMES, TIMES, TIMES, st.integers())
+@pytest.mark.slow
 def test_no_two_copies_whatever_is_cut_late_still_or_started_again(
     rates: tuple[float, float, float],
     spans: list[Span],

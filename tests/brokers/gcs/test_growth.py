@@ -111,6 +111,7 @@ def test_a_node_keeps_the_latest_ended_jobs_also_across_a_restart(tmp_path, monk
 
 
 @pytest.mark.parametrize("root", ["job", "named actor", "nameless actor"])
+@pytest.mark.slow
 def test_code_is_collected_only_when_nothing_can_use_it(world, monkeypatch, root):
     monkeypatch.setattr(code_gc, "COLLECT_AFTER", KEPT)
     node = world.client()

@@ -139,6 +139,7 @@ WRITER = """
 """
 
 
+@pytest.mark.slow
 def test_kill_minus_nine_at_any_moment_keeps_all_that_was_flushed(tmp_path, pytestconfig):
     flushed = 0
     for life in range(4):

@@ -91,6 +91,7 @@ def test_a_last_entry_that_was_torn_is_cut(tmp_path: Path, lost: bytes) -> None:
     assert bodies_in(tmp_path / "log") == [b"one", b"another two"]
 
 
+@pytest.mark.slow
 def test_of_a_write_of_several_entries_any_part_may_be_there(tmp_path: Path) -> None:
     """The disk takes sectors in any order; entries that a follower gets come many at a time."""
     many = [b"number %d" % number * 9 for number in range(2, 12)]

@@ -122,6 +122,7 @@ class World:
         self.look()
 
 
+@pytest.mark.slow
 def test_what_was_committed_outlives_a_loss_of_power_at_any_step(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

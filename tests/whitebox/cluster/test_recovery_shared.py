@@ -29,6 +29,7 @@ def test_the_end_of_one_is_nothing_to_the_others(node):
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize(("recovery", "step"), crash_points.STEPS)
+@pytest.mark.slow
 def test_no_step_loses_a_call_of_two_that_die_together(node, tmp_path, step, when, recovery):
     log_class = crash_points.Log.options(recovery=recovery, isolation="shared")
     crash_points.die_and_compare(log_class, tmp_path, step, when)

@@ -429,6 +429,7 @@ def test_each_task_gets_exactly_one_outcome_in_random_runs():
 
 @pytest.mark.usefixtures("no_collector")
 @pytest.mark.parametrize("hook", ["tracer", "profiler"])
+@pytest.mark.slow
 def test_an_asynchronous_exception_at_any_point_loses_and_repeats_no_task(hook):
     """The test interrupts each kind of event at the first and last visit of each place."""
     interruptions = {}

@@ -1,0 +1,41 @@
+"""The folders and files that `scripts/test --slow` runs, and plain `scripts/test` leaves out.
+
+A single slow test in any other file has @pytest.mark.slow.
+"""
+
+from fnmatch import fnmatch
+
+SLOW = (
+    # Random faults, fault injection at every system call, network partitions and seed sweeps.
+    *("chaos/*", "faults/*", "netns/*", "differential/*", "property/*"),
+    *("sim/test_voters.py", "sim/test_sim.py", "sim/test_nodes.py", "sim/test_cluster.py"),
+    *("*/test_crash_points.py", "*/test_interrupted*.py"),
+    # These train a policy, or start a browser or many interpreters.
+    *("demo/*", "smoke/*", "deploy/*", "compat/test_runtime_env.py", "brokers/gcs/test_server.py"),
+    "house/test_packaging.py",
+    *(
+        f"*cluster/test_{name}.py"
+        for name in (
+            *("cli", "persistent_node", "gateway", "dashboard", "api_session", "unhandled_errors"),
+            *("objects_full", "node_death", "exit_while_awaiting", "held_arrays", "driver_exit"),
+            *("process_isolation", "breakpoints", "mixed_durations", "malformed_input"),
+            *("platforms", "state_counts", "stragglers", "embed_loops", "environments"),
+        )
+    ),
+    # Most tests of several nodes wait for a lease or a grace period to expire.
+    "*multinode/*",
+)
+FAST = tuple(
+    f"multinode/test_{name}.py"
+    for name in (
+        *("calls", "objects", "object_fetching", "scheduling", "resources", "placement_groups"),
+        *("ray_programs", "reconstruction", "owner_failover", "drain", "state", "collective"),
+        *("voter_membership", "keys", "roles", "output", "release_0_1_tables"),
+    )
+)
+"""The exceptions from SLOW."""
+
+
+def is_slow(path: str) -> bool:
+    """Return whether every test of a file is slow; `path` is relative to tests/."""
+    return path not in FAST and any(fnmatch(path, pattern) for pattern in SLOW)
