@@ -39,7 +39,7 @@ def test_what_takes_data_only_unpickles_nothing(program: Program, tmp_path: Path
     runtime, sent = _global_state.runtime(), pickle.dumps((Opened(opened),))
     retries = prices.quote.options(retry_exceptions=[KeyError])._call_name
     for name, arguments in (("quote", sent), (retries, sent), ("__ray_call__", sent)):
-        number = runtime._send_call(prices._route, name, 1, arguments, None, None, 0)
+        number = runtime.actors._send_call(prices._route, name, 1, arguments, None, None, 0)
         with pytest.raises(errors.SecurityError, match="data only"):
             got(zray.ObjectRef(runtime, number))
     assert not opened.exists()
@@ -50,6 +50,6 @@ def test_nobody_runs_code_of_his_own_in_a_program_or_calls_what_it_hides(prices:
         got(prices.__ray_call__.remote(lambda value: value.table))
     runtime = _global_state.runtime()
     for name in ("_hidden", "__init__", "table"):
-        number = runtime._send_call(prices._route, name, 1, pickle.dumps(()), None, None, 0)
+        number = runtime.actors._send_call(prices._route, name, 1, pickle.dumps(()), None, None, 0)
         with pytest.raises(errors.SecurityError, match=name):
             got(zray.ObjectRef(runtime, number))

@@ -17,6 +17,6 @@ def test_who_waits_before_refs_leave_hears_of_every_call(arrays, monkeypatch):
     actor = Sizes.remote()
     assert zray.get(sizes.remote(small), timeout=30) == [SIZES[0]]  # It is shared by now.
     told = []
-    monkeypatch.setattr(small.client, "before_passing", told.append)
+    monkeypatch.setattr(small.client.hooks, "before_passing", told.append)
     assert zray.get([actor.of.remote(small) for _ in range(2)], timeout=30) == [[SIZES[0]]] * 2
     assert len(told) == 2

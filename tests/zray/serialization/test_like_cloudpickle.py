@@ -19,7 +19,8 @@ RECEIVER = """
 import pickle, sys, types
 from zray.serialization import blob, sources
 sequence, code = pickle.load(sys.stdin.buffer)
-runtime = types.SimpleNamespace(functions=types.SimpleNamespace(fetch=code.__getitem__, put=code.__setitem__))
+functions = types.SimpleNamespace(fetch=code.__getitem__, put=code.__setitem__)
+runtime = types.SimpleNamespace(functions=functions)
 sources.set_current(lambda: runtime)
 kept, results = [], []
 for data, expression in sequence:
