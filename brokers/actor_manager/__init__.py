@@ -1,22 +1,22 @@
-"""Actors: on which worker each lives, until when, and what its callers are told.
+"""The actor manager: places actors, restarts them, and tells callers where they are.
 
-What    The home of an actor, the node of the driver that made it, decides where it lives and
-        whether it lives again. Hosts run it under a lease, so that no two copies run at once.
-Never   carries a call: callers speak to the actor's worker (zray/session/actor_submitter.py).
+An actor's owner node, the node of the process that created it, decides where the actor runs and
+whether it restarts. The executing node runs it under a lease, so two incarnations never run at
+once. Start with manager.py and leases.py. Calls do not pass through this package: callers send them
+to the actor's worker (zray/session/actor_submitter.py).
 
 Files (P = pure state machine, S = does I/O):
-
-    manager.py              P  placement, lives, the budget of restarts (who has a name: gcs/rules.
+    manager.py              P  the actor life cycle: placement, restarts and death
     recent_names.py         P  the latest named actors, to explain a failed lookup
-    shared_workers.py       P  workers that many actors share
-    termination.py          P  who waits for the end of an actor that is under way
-    death_notices.py        S  what callers are told of an actor's end, and when
-    remote_actors.py        S  an actor whose home is another node: asked there
-    subscriptions.py        S  who of this node watches such an actor, and what it is told
-    leases.py               P  until when actors may run where they are
-    fencing.py              P  what waits until a host out of reach has certainly stopped
-    journal_replication.py  S  journals of actors that live here, and their copies elsewhere
-    journal_gc.py           P  removes the journals that outlived their actors
-    spec_replication.py     P  actors that outlive their home: what its successor needs of each
-    lease_enforcement.py    S  puts these two to work: their messages, and the table that the zygot
+    shared_workers.py       P  assigns actors with isolation="shared" to workers
+    termination.py          P  defers replies until an actor's termination is complete
+    death_notices.py        S  the errors and notifications that callers get when an actor dies
+    remote_actors.py        S  asks a remote actor's owner node whether the actor is alive
+    subscriptions.py        S  relays the state of remote actors to local processes
+    leases.py               P  the leases under which executing nodes run actors
+    fencing.py              P  delays restarts until an unreachable worker has surely stopped
+    lease_enforcement.py    S  the I/O layer of leases and fencing
+    journal_replication.py  S  replicates the journals of actors to a second node
+    journal_gc.py           P  deletes the journals of dead actors
+    spec_replication.py     P  replicates actor specs to the successor, for failover
 """

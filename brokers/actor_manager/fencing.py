@@ -1,10 +1,9 @@
-"""Actors whose hosts are out of reach: they may run on for a moment, and so nothing replaces them.
+"""Fencing: delays restarts until an unreachable remote worker has certainly stopped.
 
-What    A home remembers which worker of another node hosts each of its actors. Callers are told of
-        a lost host at once; but a successor, and whoever else wants the name, waits until the old
-        one has certainly stopped: its node has said so, or the lease that it had of us is over.
-Never   reads a clock; decides whether an actor starts again (brokers/actor_manager/manager.py).
-Spec    docs/explanation/no-two-copies.md.
+The owner node records which remote worker runs each of its actors. If that worker becomes
+unreachable, callers are told at once. But the actor restarts, and its name becomes free, only after
+the worker has certainly stopped: either its node has said so, or the last lease that this node
+granted has expired. leases.py explains why that is sufficient.
 """
 
 from __future__ import annotations
@@ -15,14 +14,14 @@ from zray.protocol.ids import ActorId, ProcessId
 
 @frozen
 class Stopped:
-    """What this worker hosted may start elsewhere."""
+    """The worker has stopped, so its actors may restart."""
 
     worker: ProcessId
 
 
 @frozen
 class FreeName:
-    """This dead actor's name is free."""
+    """The name of this dead actor may be reused."""
 
     actor: ActorId
 
@@ -32,18 +31,18 @@ Command = Stopped | FreeName
 
 @define
 class _Host:
-    """A worker of another node."""
+    """A worker on another node that runs actors of this node."""
 
     actors: set[ActorId]
     is_shared: bool
     until: float | None = None
-    """Lost: it may run until then."""
+    """If the worker is unreachable, the time until which it may still run."""
     dead: list[ActorId] | None = None
-    """Actors that were there and whose names wait for its end."""
+    """The dead actors whose names stay reserved until the worker has stopped."""
 
 
 class ActorFences:
-    """The workers of other nodes that host actors of this one."""
+    """The remote workers that run this node's actors."""
 
     def __init__(self) -> None:
         self._hosts: dict[ProcessId, _Host] = {}
@@ -51,73 +50,75 @@ class ActorFences:
         self.commands: list[Command] = []
 
     def started(self, actor: ActorId, worker: ProcessId, *, is_shared: bool) -> None:
-        """An actor is being started in a worker of another node."""
+        """Record that an actor is starting in a remote worker."""
         self._leave(actor)
         self._places[actor] = worker
-        host = self._hosts.setdefault(worker, _Host(set(), is_shared))
-        host.actors.add(actor)
+        remote = self._hosts.setdefault(worker, _Host(set(), is_shared))
+        remote.actors.add(actor)
 
     def ended(self, actor: ActorId) -> bool:
-        """An actor is dead; returns whether its name is free now, else FreeName will tell."""
+        """Record an actor's death. Return whether its name is free now; if not, FreeName follows."""
         worker = self._places.get(actor)
-        host = None if worker is None else self._hosts[worker]
+        remote = None if worker is None else self._hosts[worker]
         self._leave(actor)
-        # A worker that hosts others too goes on living, and has told us itself of this end.
-        if host is None or (host.is_shared and host.until is None):
+        # A reachable shared worker stays alive, and has itself confirmed the end of the actor.
+        if remote is None or (remote.is_shared and remote.until is None):
             return True
-        host.dead = [*(host.dead or ()), actor]
+        remote.dead = [*(remote.dead or ()), actor]
         assert worker is not None
-        self._hosts[worker] = host
+        self._hosts[worker] = remote
         return False
 
     def _leave(self, actor: ActorId) -> None:
         worker = self._places.pop(actor, None)
         if worker is None:
             return
-        host = self._hosts[worker]
-        host.actors.discard(actor)
-        if not host.actors and host.until is None and not host.dead:
+        remote = self._hosts[worker]
+        remote.actors.discard(actor)
+        if not remote.actors and remote.until is None and not remote.dead:
             del self._hosts[worker]
 
     def lost(self, worker: ProcessId, until: float, now: float) -> None:
-        """A worker can't be reached: it may run on until then."""
-        host = self._hosts.get(worker)
-        if host is None:
+        """Record that a worker is unreachable and may keep running until `until`."""
+        remote = self._hosts.get(worker)
+        if remote is None:
             self.commands.append(Stopped(worker))
         elif until <= now:
             self.stopped(worker)
-        elif host.until is None:
-            host.until = until
+        elif remote.until is None:
+            remote.until = until
 
     def stopped(self, worker: ProcessId) -> None:
-        """A worker has certainly stopped."""
-        host = self._hosts.pop(worker, None)
-        if host is not None:
-            for actor in host.actors:
+        """Lift the fence of a worker that has certainly stopped."""
+        remote = self._hosts.pop(worker, None)
+        if remote is not None:
+            for actor in remote.actors:
                 del self._places[actor]
-            self.commands.extend(FreeName(actor) for actor in host.dead or ())
+            self.commands.extend(FreeName(actor) for actor in remote.dead or ())
         self.commands.append(Stopped(worker))
 
     def tick(self, now: float) -> None:
-        """Let go of what has waited long enough."""
+        """Lift the fences that have expired."""
         due = [
             worker
-            for worker, host in self._hosts.items()
-            if host.until is not None and host.until <= now
+            for worker, remote in self._hosts.items()
+            if remote.until is not None and remote.until <= now
         ]
         for worker in due:
             self.stopped(worker)
 
     @property
     def next_due(self) -> float:
-        """When tick() has something to do."""
-        ends = [host.until for host in self._hosts.values() if host.until is not None]
+        """The time at which the next fence expires."""
+        ends = [remote.until for remote in self._hosts.values() if remote.until is not None]
         return min(ends, default=float("inf"))
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is broken."""
         for actor, worker in self._places.items():
             assert actor in self._hosts[worker].actors
-        for worker, host in self._hosts.items():
-            assert host.actors or host.dead or host.until is not None, "kept for nothing"
-            assert all(self._places.get(actor) == worker for actor in host.actors)
+        for worker, remote in self._hosts.items():
+            assert remote.actors or remote.dead or remote.until is not None, (
+                "an unused worker is still tracked"
+            )
+            assert all(self._places.get(actor) == worker for actor in remote.actors)

@@ -1,9 +1,11 @@
 """Garbage collection of the journals in a node's directory.
 
-What    A journal outlives its actor when the notice of the actor's end does not reach this node:
-        the home died, a link was down, or this node was an earlier host or standby. The collector
-        goes through the journals a few at a time and asks each actor's home whether it is dead.
-Never   removes a journal because a home is unreachable: the journal may be the last copy.
+A journal outlives its actor if the notice of the actor's death does not reach this node: the owner
+node died, a link was down, or this node ran an earlier incarnation or was an earlier successor. The
+collector goes through the journals a few at a time and asks each actor's owner node whether the
+actor is dead.
+
+An unreachable owner node is never a reason to delete a journal, which may be the last copy.
 """
 
 from __future__ import annotations
@@ -20,18 +22,17 @@ ROUND_S = 2.0
 """The shortest time between two listings of the directory."""
 
 _BATCH = 25
-"""Journals checked in one sweep, so that thousands of them cause no burst of requests."""
+"""The number of journals checked per tick, so that thousands of them cause no burst of requests."""
 
 
 class JournalCollector:
-    """The collector of one node.
+    """The journal collector of one node.
 
     Args:
-        membership: which nodes the GCS has declared dead, and their successors.
         stored: returns the actors that have a journal in this node's directory.
-        home: returns the node to ask about an actor; b"" or None: there is none now.
-        is_own: whether an actor whose home is this node lives.
-        ask: ActorsElsewhere.ask().
+        owner_node_of: returns the node to ask about an actor, or b"" or None if there is none now.
+        is_alive_here: returns whether an actor that this node owns is alive.
+        query: RemoteActors.query().
         remove: deletes the journal of an actor.
     """
 
@@ -64,18 +65,20 @@ class JournalCollector:
             self._check(self._queue.pop())
 
     def _check(self, actor: ActorId) -> None:
-        membership, home = self._membership, self._home(actor)
+        membership, owner_node = self._membership, self._home(actor)
         if membership.is_dead(membership.home_of(actor)):
-            self._remove(actor)  # The home died without a successor.
-        elif home == membership.own:
+            self._remove(actor)  # The owner node died without a successor.
+        elif owner_node == membership.own:
             if not self._is_own(actor):
                 self._remove(actor)
-        elif home and actor not in self._asked:
+        elif owner_node and actor not in self._asked:
             self._asked.add(actor)
-            self._ask(actor, partial(self._answered, actor, home))
+            self._ask(actor, partial(self._answered, actor, owner_node))
 
-    def _answered(self, actor: ActorId, home: NodeId, lives: int, error: Exception | None) -> None:
+    def _answered(
+        self, actor: ActorId, owner_node: NodeId, incarnations: int, error: Exception | None
+    ) -> None:
         self._asked.discard(actor)
-        # The loss of the link to a home also arrives as "dead", and proves nothing.
-        if not lives and error is None and self._home(actor) == home:
+        # A lost link to the owner node is also reported as "dead", and proves nothing.
+        if not incarnations and error is None and self._home(actor) == owner_node:
             self._remove(actor)

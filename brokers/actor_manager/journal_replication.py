@@ -1,9 +1,11 @@
-"""The journals of actors that live here, and the copies that others have.
+"""Replicates the journal of each actor with survives="node" to a second node.
 
-What    A worker says that a journal has grown, and holds replies back until the actor's home has it
-        as well, or, where it lives at home, the successor of this node. One part is under way at a
-        time; what grows meanwhile goes with the next. What a disk does not take is sent again.
-Never   reads what a journal says, but for the objects that it names.
+The worker reports that a journal has grown, and holds its replies back until the replica has caught
+up (output commit). The replica is on the actor's owner node, or on that node's successor if the
+actor runs on its owner node.
+
+One part of a journal is in flight at a time, and whatever is appended meanwhile goes with the next
+part. A part that the receiver cannot write to disk is sent again.
 """
 
 from __future__ import annotations
@@ -42,32 +44,28 @@ _JOURNAL_NAME = re.compile(r"([0-9a-f]{32})\.journal(?:\.copy)?")
 class _Copy:
     worker: ProcessId
     keeper: NodeId = b""
-    """Who has it; nobody has anything yet of what is said here of another one."""
+    """The node that has the replica. If it changes, replication starts again from the beginning."""
     file: int = 0
     end: int = 0
     wanted: bool = True
     under_way: bool = False
     progress: tuple[int, int] = (0, 0)
-    """Of the calls: how many have ended by what others have, and which one runs."""
+    """(done, begun): the number of finished calls in the replica, and the call that is running."""
     question: int = 0
-    """All that the worker has named up to this one is at two nodes."""
+    """All objects that the worker has named up to this request are on two nodes."""
     refusal: str = ""
-    """Why the keeper could not write the last part."""
+    """The reason why the replica node could not write the last part."""
 
 
 class Journals:
-    """Those of one node.
+    """Both sides of journal replication on one node.
 
     Args:
-        node: this one.
-        directory: of it.
-        members: the other nodes.
-        post: to workers.
-        host: returns where an actor of ours has its journal; b"": it is none.
-        home: returns who has the books of an actor; None: nobody at present.
-        successor: returns who takes an actor of ours on when this node is dead; b"": it is not
-            known; None: nobody.
-        is_leaving: whether another node drains.
+        journal_node_of: returns the node that has the journal of an actor of this node, or b"".
+        owner_node_of: returns an actor's current owner node, or None during a failover.
+        successor: returns the node that takes over an actor of this node: b"" if that is not known
+            yet, and None if no node will.
+        is_draining: returns whether another node is draining.
     """
 
     def __init__(
@@ -75,7 +73,7 @@ class Journals:
         node: NodeId,
         directory: str,
         members: Members,
-        post: Post,
+        sender: Post,
         *,
         host: Callable[[ActorId], NodeId],
         home: Callable[[ActorId], NodeId | None] = node_of,
@@ -85,98 +83,103 @@ class Journals:
         self._node = node
         self._directory = directory
         self._members = members
-        self._post = post
+        self._post = sender
         self._host = host
         self._home = home
         self._successor = successor
         self._is_leaving = is_leaving
         self._copies: dict[ActorId, _Copy] = {}
         self._lacking: dict[ActorId, tuple[int, str]] = {}
-        """Actors that are to live here, whose journal had no room: how much it needs, and why."""
+        """The actors that are to restart here but whose journal could not be written: the bytes
+        that it needs, and the error."""
 
-    # -- where actors live -------------------------------------------------------------------------
+    # -- on the executing node -------------------------------------------------------------------
 
     def grown(self, worker: ProcessId, actor: ActorId) -> None:
-        """JOURNALED."""
-        copy = self._copies.setdefault(actor, _Copy(worker))
-        copy.worker, copy.wanted = worker, True
-        self._next(actor, copy)
+        """Handle JOURNALED: replicate the new part of a journal."""
+        replica = self._copies.setdefault(actor, _Copy(worker))
+        replica.worker, replica.wanted = worker, True
+        self._next(actor, replica)
 
     def _keeper(self, actor: ActorId) -> NodeId | None:
-        home = self._home(actor)
-        return self._successor(actor) if home == self._node else home or b""
+        owner_node = self._home(actor)
+        return self._successor(actor) if owner_node == self._node else owner_node or b""
 
-    def _next(self, actor: ActorId, copy: _Copy) -> None:
-        keeper = self._keeper(actor)
-        if keeper is not None and keeper != copy.keeper:
-            copy.keeper, copy.file, copy.end = keeper, 0, 0
-            copy.under_way, copy.wanted = False, True
-        if copy.under_way or not copy.wanted or keeper == b"":
+    def _next(self, actor: ActorId, replica: _Copy) -> None:
+        replica_node = self._keeper(actor)
+        if replica_node is not None and replica_node != replica.keeper:
+            replica.keeper, replica.file, replica.end = replica_node, 0, 0
+            replica.under_way, replica.wanted = False, True
+        if replica.under_way or not replica.wanted or replica_node == b"":
             return
         path = journal_path(self._directory, actor)
         try:
-            if keeper is None:
-                copy.wanted = False
-                self._let_go(actor, copy, *read_progress(path))
+            if replica_node is None:
+                replica.wanted = False
+                self._let_go(actor, replica, *read_progress(path))
                 return
-            part = read_part(path, copy.file, copy.end, _PART_BYTES)
+            part = read_part(path, replica.file, replica.end, _PART_BYTES)
         except FileNotFoundError:
-            del self._copies[actor]  # It has ended.
+            del self._copies[actor]  # The actor has ended.
             return
-        copy.wanted = not part.page
-        copy.under_way = self._send(keeper, peer_messages.JOURNAL_PART, actor, part)
-        copy.wanted = copy.wanted or not copy.under_way  # It is out of reach.
+        replica.wanted = not part.page
+        replica.under_way = self._send(replica_node, peer_messages.JOURNAL_PART, actor, part)
+        # If the node is unreachable, retry later.
+        replica.wanted = replica.wanted or not replica.under_way
 
-    def _let_go(self, actor: ActorId, copy: _Copy, done: int, begun: int) -> None:
-        copy.progress = done, begun
-        self._post.tell(copy.worker, messages.JOURNAL_KEPT, actor, done, begun, copy.question)
+    def _let_go(self, actor: ActorId, replica: _Copy, done: int, begun: int) -> None:
+        replica.progress = done, begun
+        self._post.tell(replica.worker, messages.JOURNAL_KEPT, actor, done, begun, replica.question)
 
-    def copied(self, actor: ActorId, question: int) -> None:
-        """What an actor here has named up to this question is at two nodes."""
-        copy = self._copies.get(actor)
-        if copy is not None:
-            copy.question = max(copy.question, question)
-            self._let_go(actor, copy, *copy.progress)
+    def copied(self, actor: ActorId, request: int) -> None:
+        """Release the replies that waited for the objects of this request to be replicated."""
+        replica = self._copies.get(actor)
+        if replica is not None:
+            replica.question = max(replica.question, request)
+            self._let_go(actor, replica, *replica.progress)
 
     def look(self) -> None:
-        """Others may have the copies from now on; a few times a second, and when one is named."""
-        for actor, copy in list(self._copies.items()):
-            self._next(actor, copy)
+        """Retry stalled replication. Called a few times a second, and when the successor changes."""
+        for actor, replica in list(self._copies.items()):
+            self._next(actor, replica)
         for actor, (nbytes, reason) in list(self._lacking.items()):
             if not is_partial(journal_path(self._directory, actor)):
-                del self._lacking[actor]  # It is whole, or the actor has ended.
+                del self._lacking[actor]  # The journal is complete, or the actor has ended.
             elif shutil.disk_usage(self._directory).free > nbytes:
                 self._refuse(self._home(actor), actor, reason)
 
     def why_held(self, worker: ProcessId) -> str:
-        """Return what replies of a worker's actors wait for; "": for nothing."""
-        for copy in self._copies.values():
-            if copy.worker == worker and (copy.wanted or copy.under_way):
-                keeper = f"node {copy.keeper.hex()}" if copy.keeper else "another node"
-                why = f", which can't write it: {copy.refusal}" if copy.refusal else ""
-                return f"its replies wait until {keeper} has a copy of its journal{why}"
+        """Return why the replies of a worker's actors are held back, or "" if they are not."""
+        for replica in self._copies.values():
+            if replica.worker == worker and (replica.wanted or replica.under_way):
+                replica_name = f"node {replica.keeper.hex()}" if replica.keeper else "another node"
+                why = f", which can't write it: {replica.refusal}" if replica.refusal else ""
+                return f"its replies wait until {replica_name} has a copy of its journal{why}"
         return ""
 
     def _send(self, node: NodeId, kind: int, actor: ActorId, part: Part, /) -> bool:
         fields = (part.file, part.is_first, part.begin, part.done, part.begun)
         return self._members.send(node, kind, actor, *fields, payloads=(part.data, part.page))
 
-    def kept(self, keeper: NodeId, actor: ActorId, *at: int) -> None:
-        """JOURNAL_HAS."""
+    def kept(self, replica_node: NodeId, actor: ActorId, *at: int) -> None:
+        """Handle JOURNAL_HAS: release the replies that the replica covers, and send the next part."""
         file, end, done, begun = at
-        copy = self._copies.get(actor)
-        if copy is None or copy.keeper != keeper:
+        replica = self._copies.get(actor)
+        if replica is None or replica.keeper != replica_node:
             return
-        copy.file, copy.end, copy.under_way, copy.refusal = file, end, False, ""
+        replica.file, replica.end, replica.under_way, replica.refusal = file, end, False, ""
         if done or begun:
-            self._let_go(actor, copy, done, begun)
-        self._next(actor, copy)
+            self._let_go(actor, replica, done, begun)
+        self._next(actor, replica)
 
     def refused(self, peer: NodeId, actor: ActorId, reason: str) -> None:
-        """JOURNAL_REFUSED: look() sends the part again; what an actor is to begin with, this."""
-        copy = self._copies.get(actor)
-        if copy is not None and copy.keeper == peer:
-            copy.under_way, copy.wanted, copy.refusal = False, True, reason
+        """Handle JOURNAL_REFUSED.
+
+        tick() resends a refused part of a replica. A journal for a restart is resent here, at once.
+        """
+        replica = self._copies.get(actor)
+        if replica is not None and replica.keeper == peer:
+            replica.under_way, replica.wanted, replica.refusal = False, True, reason
         elif self._host(actor) == peer:
             self.give(actor, peer)
 
@@ -184,12 +187,12 @@ class Journals:
         if node:
             self._members.send(node, peer_messages.JOURNAL_REFUSED, actor, reason)
 
-    def node_joined(self, keeper: NodeId) -> None:
-        """What was under way may be lost."""
-        for actor, copy in list(self._copies.items()):
-            if copy.keeper == keeper:
-                copy.under_way, copy.wanted, copy.file = False, True, 0
-                self._next(actor, copy)
+    def node_joined(self, replica_node: NodeId) -> None:
+        """Restart replication to a node that has reconnected, because a part may have been lost."""
+        for actor, replica in list(self._copies.items()):
+            if replica.keeper == replica_node:
+                replica.under_way, replica.wanted, replica.file = False, True, 0
+                self._next(actor, replica)
 
     def stored(self) -> list[ActorId]:
         """Return the actors that have a journal, or a partial copy of one, on this node."""
@@ -202,63 +205,64 @@ class Journals:
         matches = filter(None, map(_JOURNAL_NAME.fullmatch, names))
         return sorted({bytes.fromhex(match[1]) for match in matches})
 
-    def over(self, _home: NodeId, actor: ActorId) -> None:
-        """JOURNAL_OVER: its actor has ended."""
+    def over(self, _owner_node: NodeId, actor: ActorId) -> None:
+        """Handle JOURNAL_OVER: delete the journal of a dead actor."""
         self._copies.pop(actor, None)
         remove_journal(self._directory, actor)
 
-    # -- at home, and at its successor -------------------------------------------------------------
+    # -- on the owner node or its successor ------------------------------------------------------
 
     def objects_of(self, actor: ActorId) -> list[ObjectId]:
-        """Return what the next life of an actor needs, as far as it is in the journal here."""
+        """Return the objects that the local journal of an actor refers to. A restart needs them."""
         path = journal_path(self._directory, actor)
         if not os.path.exists(path):
             return []
         named = [unpackb(data) for _kind, data in read_journal(path, kind=HELD)]
-        return list(dict.fromkeys(identity for each in named for identity in each))
+        return list(dict.fromkeys(object_id for each in named for object_id in each))
 
-    def arrived(self, host: NodeId, actor: ActorId, part: Part) -> None:
-        """JOURNAL_PART."""
-        if self._host(actor) != host and self._home(actor) != host:
-            # Its next life has begun elsewhere, and what this one says is void. Or we have
-            # not heard yet that its home is dead, and who has taken it on.
-            self._refuse(host, actor, "it is not known there that the actor lives here")
+    def arrived(self, executing_node: NodeId, actor: ActorId, part: Part) -> None:
+        """Handle JOURNAL_PART: append to the replica and acknowledge."""
+        if self._host(actor) != executing_node and self._home(actor) != executing_node:
+            # Either the actor has restarted on another node and this part is stale, or this node
+            # does not know of a failover of its owner node yet.
+            self._refuse(executing_node, actor, "that node does not know that the actor runs here")
             return
         try:
             write_part(journal_path(self._directory, actor), part)
-        except OSError as error:  # It is as long as before: the same part may follow.
-            self._refuse(host, actor, str(error))
+        except OSError as error:  # The file's length is unchanged, so the part can be resent.
+            self._refuse(executing_node, actor, str(error))
             return
         end = part.begin + len(part.data)
         self._members.send(
-            host, peer_messages.JOURNAL_HAS, actor, part.file, end, part.done, part.begun
+            executing_node, peer_messages.JOURNAL_HAS, actor, part.file, end, part.done, part.begun
         )
 
     def is_there(self, node: NodeId) -> bool:
-        """Return whether the next life of an actor may begin where the last one was."""
+        """Return whether an actor can restart on this node: it is reachable and not draining."""
         return node == self._node or (node in self._members and not self._is_leaving(node))
 
-    def give(self, actor: ActorId, host: NodeId) -> None:
-        """Send our copy to where the next life begins, ahead of the start.
+    def give(self, actor: ActorId, executing_node: NodeId) -> None:
+        """Send the replica to the node where the actor restarts, ahead of START_ACTOR.
 
-        Where we have none, that life is the first one that anybody hears of.
+        If there is no replica, no reply of an earlier incarnation was released, so the actor starts
+        fresh.
         """
         file, end, path = 0, 0, journal_path(self._directory, actor)
-        if host == self._node:
-            drop_partial(path)  # Who was to complete it is dead.
-        while host != self._node and os.path.exists(path):
+        if executing_node == self._node:
+            drop_partial(path)  # The node that was to complete the copy is dead.
+        while executing_node != self._node and os.path.exists(path):
             part = read_part(path, file, end, _PART_BYTES)
-            self._send(host, peer_messages.JOURNAL_GIVEN, actor, part)
+            self._send(executing_node, peer_messages.JOURNAL_GIVEN, actor, part)
             file, end = part.file, part.begin + len(part.data)
             if part.page:
                 return
 
-    def given(self, _home: NodeId, actor: ActorId, part: Part) -> None:
-        """JOURNAL_GIVEN: a life of this actor is about to begin here, when all of it has come."""
+    def given(self, _owner_node: NodeId, actor: ActorId, part: Part) -> None:
+        """Handle JOURNAL_GIVEN: store a part of the journal of an actor that is to restart here."""
         if part.is_first:
             self._lacking.pop(actor, None)
         elif actor in self._lacking:
-            return  # One before it is missing.
+            return  # An earlier part is missing.
         try:
             write_part(journal_path(self._directory, actor), part)
         except OSError as error:

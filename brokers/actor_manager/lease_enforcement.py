@@ -1,8 +1,8 @@
-"""Actors under leases: what this node hosts, what others host for it, and who is stopped when.
+"""The I/O layer of actor leases and fencing.
 
-What    Brings together leases.py (until when), fencing.py (what must wait), the table of
-        leases that the zygote enforces, and the messages between hosts and homes.
-Never   decides: the machines do. Sends a signal: the zygote does.
+It drives the state machines in leases.py and fencing.py, exchanges renewals with other nodes, and
+writes the expiry times into the shared lease table. The zygote reads that table and stops the
+workers whose lease has expired.
 """
 
 from __future__ import annotations
@@ -24,24 +24,20 @@ from .manager import Dispatcher, Start
 
 _TICK_S = 0.1
 _UNGUARDED = 0
-"""The slot of workers that may run for ever."""
+"""The slot of the lease table that never expires."""
 _HELD_MAIL_MAX = 64
-"""Messages for a worker whose home has not answered yet; it is told little before it starts."""
+"""The number of messages to buffer for a worker that has no lease yet. A worker gets few messages
+before it starts."""
 
 
 class Hosting:
-    """The leases of one node.
+    """The actor leases of one node, both as an executing node and as an owner node.
 
     Args:
-        node: this one.
-        members: the other nodes.
-        membership: until when this node may act.
-        loop: of this node.
-        dispatcher: of its actors.
-        workers: its own.
-        peers: their mailboxes.
-        table: until when actors may run, for the zygote.
-        free_name: called with an actor whose name another one may take now.
+        membership: supplies this node's own lease from the GCS.
+        peers: the sockets to this node's processes.
+        table: the shared table of expiry times that the zygote enforces.
+        free_name: called with a dead actor whose name may be reused.
     """
 
     def __init__(
@@ -75,13 +71,14 @@ class Hosting:
         self._held_starts: dict[ActorId, Start] = {}
         self._suspended_since: float | None = None
         self._settled_at: dict[ProcessId, float] = {}
-        """Workers elsewhere whose actors were taken on, and when nothing else of these can run."""
+        """For each remote worker taken over in a failover, the time by which any other incarnation
+        of its actor has stopped."""
 
-    # -- as time goes ----------------------------------------------------------------------------
+    # -- periodic work ---------------------------------------------------------------------------
 
     @property
     def due_s(self) -> float:
-        """In how many seconds serve() wants to be called."""
+        """The number of seconds until serve() is due."""
         now = self._loop.now
         due = self.fences.next_due - now
         return max(0.0, min(due, self._tick_at - now)) if self._is_used else max(0.0, due)
@@ -91,7 +88,9 @@ class Hosting:
         return bool(self.leases.hosted or self._held_starts)
 
     def serve(self) -> None:
-        """Renew what is due, and let go of what has waited long enough: before any message."""
+        """Renew leases and lift expired fences. This runs before any message from another node is
+        handled.
+        """
         now = self._loop.now
         self.leases.own_until = self._membership.lease_until
         self.fences.tick(now)
@@ -107,98 +106,106 @@ class Hosting:
 
     def _perform(self) -> None:
         fences, members = self.fences, self._members
-        for line in self.leases.outbox.take():
-            if line.peer in members:
-                members.send(line.peer, line.kind, *line.fields)
-        over, fences.commands = fences.commands, []
-        for each in over:
-            if isinstance(each, FreeName):
-                self._free_name(each.actor)
+        for message in self.leases.outbox.take():
+            if message.peer in members:
+                members.send(message.peer, message.kind, *message.fields)
+        commands, fences.commands = fences.commands, []
+        for command in commands:
+            if isinstance(command, FreeName):
+                self._free_name(command.actor)
             else:
-                self._dispatcher.stopped(each.worker)
+                self._dispatcher.stopped(command.worker)
 
     def _write_ends(self) -> None:
-        for home, slot in self._slots.items():
-            self.table.set_end(slot, self.leases.until(home))
+        for owner_node, slot in self._slots.items():
+            self.table.set_end(slot, self.leases.until(owner_node))
 
     def _note_suspension(self, now: float) -> None:
         if now >= self.leases.own_until:
             if self._suspended_since is None:
                 self._suspended_since = now
-                print("the lease of this node is over: its actors stand still", flush=True)
+                print("the lease of this node has expired: its actors are paused", flush=True)
         elif self._suspended_since is not None:
             lasted_s = now - self._suspended_since
             self._suspended_since = None
-            print(f"the lease stands again: actors go on after {lasted_s:.1f} s", flush=True)
+            print(f"the lease is renewed: actors resume after {lasted_s:.1f} s", flush=True)
 
-    def may_run(self, home: NodeId) -> bool:
-        """Return whether actors of a home may run here now."""
-        return self._loop.now < self.leases.until(home)
+    def may_run(self, owner_node: NodeId) -> bool:
+        """Return whether the actors of an owner node may run here now."""
+        return self._loop.now < self.leases.until(owner_node)
 
-    # -- workers of this node --------------------------------------------------------------------
+    # -- as the executing node -------------------------------------------------------------------
 
-    def lent(self, worker: ProcessId, home: NodeId) -> None:
-        """A worker of ours is to host an actor of another node's."""
-        self._host(worker, home)
+    def lent(self, worker: ProcessId, owner_node: NodeId) -> None:
+        """Put a local worker that is granted for a remote actor under the lease of its owner node."""
+        self._host(worker, owner_node)
         self._perform()
 
-    def _host(self, worker: ProcessId, home: NodeId) -> None:
+    def _host(self, worker: ProcessId, owner_node: NodeId) -> None:
         leases = self.leases
-        if leases.hosted.get(worker) == home:
+        if leases.hosted.get(worker) == owner_node:
             return
-        leases.hosts(worker, home, self._loop.now)
-        slot = self._slots.get(home)
+        leases.hosts(worker, owner_node, self._loop.now)
+        slot = self._slots.get(owner_node)
         if slot is None:
             free = set(range(_UNGUARDED + 1, SLOTS)) - set(self._slots.values())
             if not free:
-                print(f"worker {worker.hex()} ends: {SLOTS} homes have actors here", flush=True)
+                print(
+                    f"worker {worker.hex()} ends: {SLOTS} nodes already have actors here",
+                    flush=True,
+                )
                 self._workers.kill(worker)
                 return
-            slot = self._slots[home] = min(free)
-        self.table.set_end(slot, leases.until(home))
+            slot = self._slots[owner_node] = min(free)
+        self.table.set_end(slot, leases.until(owner_node))
         self._workers.guard(worker, slot, self.table)
 
     def worker_gone(self, worker: ProcessId) -> None:
-        """A worker of ours is dead, or hosts nothing any more."""
+        """Stop tracking a local worker that is dead or no longer runs an actor."""
         self._held_mail.pop(worker, None)
-        home = self.leases.hosted.get(worker)
+        owner_node = self.leases.hosted.get(worker)
         self.leases.worker_gone(worker)
-        if home is not None and home not in self.leases.hosted.values():
-            self._slots.pop(home, None)
+        if owner_node is not None and owner_node not in self.leases.hosted.values():
+            self._slots.pop(owner_node, None)
 
-    def rehost(self, worker: ProcessId, home: NodeId) -> None:
-        """The actor in a worker of ours has another home: it runs on under a lease of that one."""
+    def rehost(self, worker: ProcessId, owner_node: NodeId) -> None:
+        """Move a local worker under the lease of its actor's new owner node."""
         self.worker_gone(worker)
-        self._host(worker, home)
+        self._host(worker, owner_node)
         self._perform()
 
     def given_back(self, worker: ProcessId) -> None:
-        """A worker that was lent for an actor is free again: it never had it."""
+        """Stop guarding a worker that was granted for an actor but returned unused."""
         if worker in self.leases.hosted:
             self.worker_gone(worker)
             self._workers.guard(worker, _UNGUARDED, self.table)
 
     def take_mail(self, worker: ProcessId, header: bytes, payloads: list[bytes]) -> bool:
-        """Keep what a home tells a worker that may not run yet; False: let it have it."""
-        home = self.leases.hosted.get(worker)
-        if home is None or (worker not in self._held_mail and self.may_run(home)):
+        """Buffer a message for a worker that has no lease yet. Return False if it can be delivered."""
+        owner_node = self.leases.hosted.get(worker)
+        if owner_node is None or (worker not in self._held_mail and self.may_run(owner_node)):
             return False
         held = self._held_mail.setdefault(worker, [])
         held.append((header, payloads))
         if len(held) > _HELD_MAIL_MAX:
-            print(f"worker {worker.hex()} ends: its home does not renew its lease", flush=True)
+            print(
+                f"worker {worker.hex()} ends: its actor's owner node does not renew its lease",
+                flush=True,
+            )
             self._workers.kill(worker)
         return True
 
-    def _pass_on_mail(self, home: NodeId) -> None:
-        for worker in [each for each in self._held_mail if self.leases.hosted[each] == home]:
+    def _pass_on_mail(self, owner_node: NodeId) -> None:
+        for worker in [each for each in self._held_mail if self.leases.hosted[each] == owner_node]:
             for header, payloads in self._held_mail.pop(worker):
                 self._peers.send(worker, header, payloads)
 
-    # -- actors of this node ---------------------------------------------------------------------
+    # -- as the owner node -----------------------------------------------------------------------
 
     def starts(self, command: Start) -> bool:
-        """An actor of ours is to start; False: not before our own lease stands again."""
+        """Guard an actor that is about to start. Return False if it must wait for this node's
+        lease.
+        """
         actor = self._dispatcher.actors[command.actor]
         worker = actor.worker
         assert worker is not None
@@ -206,73 +213,73 @@ class Hosting:
             self._held_starts[command.actor] = command
             return False
         if actor.is_served:
-            return True  # No lease: nobody stops the program that it lives in.
+            return True  # A served actor needs no lease, because no node stops its program.
         if node_of(worker) == self._node:
             self._host(worker, self._node)
         else:
             self.fences.started(command.actor, worker, is_shared=actor.shared)
         return True
 
-    def inherit(self, home: NodeId, actors: Iterable[ActorId]) -> None:
-        """Actors of a dead home are this node's now: where they were they may run for a moment.
+    def inherit(self, owner_node: NodeId, actors: Iterable[ActorId]) -> None:
+        """Fence the actors taken over from a dead owner node, which may still be running.
 
-        The leases that the home gave, and its own, end with the one it had of the GCS.
+        All leases that the dead node granted expire no later than its own lease from the GCS.
         """
         for actor in actors:
-            self.fences.started(actor, home, is_shared=False)
-        self.fences.lost(home, self._membership.dead_leases_end_at, self._loop.now)
+            self.fences.started(actor, owner_node, is_shared=False)
+        self.fences.lost(owner_node, self._membership.dead_leases_end_at, self._loop.now)
 
     def adopt(self, actor: ActorId, worker: ProcessId) -> None:
-        """An actor of a dead home lives on in its worker, under a lease of this node."""
-        host, now = node_of(worker), self._loop.now
-        if host == self._node:
+        """Take over an actor of a dead owner node that keeps running in its worker."""
+        executing_node, now = node_of(worker), self._loop.now
+        if executing_node == self._node:
             self.rehost(worker, self._node)
             return
         self.fences.started(actor, worker, is_shared=False)
-        # The former home may have started another incarnation, which stops only with its lease.
-        lent_until = self.leases.extends(host, now)
-        self._settled_at[worker] = max(lent_until, self._membership.dead_leases_end_at)
+        # The dead node may have started another incarnation, which stops only with its lease.
+        granted_until = self.leases.extends(executing_node, now)
+        self._settled_at[worker] = max(granted_until, self._membership.dead_leases_end_at)
 
     def is_settled(self, worker: ProcessId) -> bool:
-        """Return whether no other life than the one in this worker may run of its actor."""
+        """Return whether every other incarnation of this worker's actor has certainly stopped."""
         return self._loop.now >= self._settled_at.get(worker, 0.0)
 
     def borrowed_lost(self, worker: ProcessId) -> None:
-        """The node of a borrowed worker is out of reach."""
+        """Fence a remote worker whose node is unreachable."""
         until = max(self._settled_at.pop(worker, 0.0), self.leases.stands_still_at(node_of(worker)))
         self.fences.lost(worker, until, self._loop.now)
 
     def borrowed_died(self, worker: ProcessId) -> None:
-        """Its node says that a borrowed worker is dead."""
+        """Lift the fence of a remote worker whose node reports its death, once it is settled."""
         self.fences.lost(worker, self._settled_at.pop(worker, 0.0), self._loop.now)
 
     def died(self, actor: ActorId) -> bool:
-        """An actor of ours is dead; returns whether its name is free now."""
+        """Record the death of an actor of this node. Return whether its name is free now."""
         self._held_starts.pop(actor, None)
         return self.fences.ended(actor)
 
-    # -- what other nodes say --------------------------------------------------------------------
+    # -- messages from other nodes ---------------------------------------------------------------
 
-    def renew(self, host: NodeId, stamp: float) -> None:
-        """HOST_RENEW."""
-        self.leases.renew(host, stamp, self._loop.now)
+    def renew(self, executing_node: NodeId, stamp: float) -> None:
+        """Handle HOST_RENEW."""
+        self.leases.renew(executing_node, stamp, self._loop.now)
         self._perform()
 
-    def renewed(self, home: NodeId, stamp: float, lease_s: float) -> None:
-        """HOST_RENEWED."""
-        self.leases.granted(home, stamp, lease_s, self._loop.now)
-        slot = self._slots.get(home)
+    def renewed(self, owner_node: NodeId, stamp: float, lease_s: float) -> None:
+        """Handle HOST_RENEWED."""
+        self.leases.granted(owner_node, stamp, lease_s, self._loop.now)
+        slot = self._slots.get(owner_node)
         if slot is not None:
-            self.table.set_end(slot, self.leases.until(home))
-        if self._held_mail and self.may_run(home):
-            self._pass_on_mail(home)
+            self.table.set_end(slot, self.leases.until(owner_node))
+        if self._held_mail and self.may_run(owner_node):
+            self._pass_on_mail(owner_node)
 
-    def hosts_ended(self, host: NodeId) -> None:
-        """HOSTS_ENDED: nothing runs there any more."""
-        self.leases.promised_until.pop(host, None)
+    def hosts_ended(self, executing_node: NodeId) -> None:
+        """Handle HOSTS_ENDED: no worker runs on that node any more, so its lease is void."""
+        self.leases.promised_until.pop(executing_node, None)
 
     def close(self, *, all_ended: bool) -> None:
-        """The workers of this node are dead (all_ended), or told to die."""
+        """Shut down. If all workers are dead, tell the other nodes, so that they need not wait."""
         for member in self._members if all_ended else ():
             self._members.send(member, peer_messages.HOSTS_ENDED)
         self.table.close()

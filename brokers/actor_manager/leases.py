@@ -1,13 +1,32 @@
-"""Leases of those who host actors: no copy of an actor begins while an older one may run.
+"""Leases and fencing for actors: why two incarnations of an actor never run at once.
 
-What    What a node may do is lent to it for a while. The GCS lends a node its own life; the home
-        of an actor, which alone may start it again elsewhere, lends the node that hosts it the
-        right to run it, and never for longer than its own lease lasts. A host asks again four
-        times a second, with the time at which it asks, and counts from there; the home waits as
-        long from its answer before it starts a copy. So the host always stops first, whatever is
-        lost or late, as long as the clocks of the two run at the same rate to within 1 %.
-Never   opens a socket, reads a clock, stops or starts anything.
-Spec    Gray and Cheriton, Leases (SOSP 1989); docs/explanation/no-two-copies.md.
+A node cannot tell a dead peer from a partitioned or stalled one. If it restarted an actor on
+suspicion alone, the old incarnation might keep running and the state would split. So an actor runs
+only under a lease (Gray and Cheriton, SOSP 1989), and is replaced only after that lease has
+expired. Three leases nest, and each ends no later than the one before it:
+
+1. The GCS grants each node a lease, which heartbeats renew (brokers/peers/membership.py).
+2. An actor's owner node, which alone may restart the actor, grants the executing node a lease. This
+   module implements both sides. The executing node asks for a renewal four times a second.
+3. The executing node writes the expiry into shared memory (lease_enforcement.py). At that time the
+   zygote stops the workers with SIGSTOP, even if the node process is stalled or user code holds a
+   worker's GIL. It resumes them after a renewal, so actors keep their state through a short outage
+   of the GCS or the head.
+
+A lease always expires for its holder before it expires for its grantor. The holder counts 1.9 s
+from when it sent the request, and the grantor counts 2 s from when it replied. Lost or late
+messages can therefore only shorten the holder's lease, and no two clocks are compared. The margin
+covers clock drift and the time that it takes to stop a process.
+
+If the executing node becomes unreachable, the owner node tells callers at once, but restarts the
+actor and frees its name only after its own count has run out (fencing.py). If the owner node dies,
+its successor waits until the dead node's lease from the GCS has expired, and with it every lease
+that the dead node granted.
+
+The argument assumes that clock rates differ by less than 1 %, that a clock advances while processes
+on its machine run, and that the zygote gets a CPU within 0.1 s. Tasks are not fenced, because they
+may run twice anyway. Neither are processes that an actor has started itself, nor actors that a
+program serves in its own process.
 """
 
 from __future__ import annotations
@@ -22,14 +41,14 @@ from ..peers.membership import LEASE_MARGIN_S
 from ..processes.outbox import Outbox
 
 LEASE_S = 2.0
-"""A home waits so long, from its last answer to a host, before it starts a copy."""
+"""The time from an owner node's last renewal until it may start another incarnation."""
 
 ASK_S = 0.25
-"""Between two requests of a host."""
+"""The interval between two renewal requests."""
 
 
 class HostLeases:
-    """What this node may run for whom, and what others may run for it.
+    """The leases that this node holds as an executing node and grants as an owner node.
 
     Args:
         own: this node's id.
@@ -38,87 +57,92 @@ class HostLeases:
     def __init__(self, own: NodeId) -> None:
         self.own = own
         self.own_until = float("inf")
-        """When this node's own life ends, if the GCS does not renew it."""
+        """The expiry of this node's lease from the GCS."""
         self.hosted: dict[ProcessId, NodeId] = {}
-        """Workers of this node that host actors, with the home of these."""
+        """The owner node of the actors in each local worker."""
         self.granted_until: dict[NodeId, float] = {}
-        """By home: until when we may run its actors. At first not at all."""
+        """By owner node: until when this node may run its actors. Without an entry it may not run
+        them."""
         self.promised_until: dict[NodeId, float] = {}
-        """By host: until when it may run ours, as far as it knows."""
+        """By executing node: until when it may be running this node's actors."""
         self._ask_at: dict[NodeId, float] = {}
         self.outbox: Outbox[Never] = Outbox()
-        """What homes and hosts are to be told."""
+        """The renewal requests and replies to send."""
 
-    # -- the host --------------------------------------------------------------------------------
+    # -- as the executing node -------------------------------------------------------------------
 
-    def hosts(self, worker: ProcessId, home: NodeId, now: float) -> None:
-        """A worker of this node is to host actors of a home."""
-        self.hosted[worker] = home
-        if home != self.own and home not in self._ask_at:
-            self._ask(home, now)
+    def hosts(self, worker: ProcessId, owner_node: NodeId, now: float) -> None:
+        """Record that a local worker runs actors of an owner node, and request a lease if needed."""
+        self.hosted[worker] = owner_node
+        if owner_node != self.own and owner_node not in self._ask_at:
+            self._ask(owner_node, now)
 
     def worker_gone(self, worker: ProcessId) -> None:
-        """It hosts nothing any more."""
-        home = self.hosted.pop(worker, None)
-        if home is not None and home not in self.hosted.values():
-            self._ask_at.pop(home, None)
+        owner_node = self.hosted.pop(worker, None)
+        if owner_node is not None and owner_node not in self.hosted.values():
+            self._ask_at.pop(owner_node, None)
 
-    def until(self, home: NodeId) -> float:
-        """Return when actors of a home must stand still here, unless their lease is renewed."""
-        if home == self.own:
+    def until(self, owner_node: NodeId) -> float:
+        """Return when the actors of an owner node must stop here unless the lease is renewed."""
+        if owner_node == self.own:
             return self.own_until
-        return min(self.own_until, self.granted_until.get(home, float("-inf")))
+        return min(self.own_until, self.granted_until.get(owner_node, float("-inf")))
 
-    def granted(self, home: NodeId, stamp: float, lease_s: float, now: float) -> None:
-        """HOST_RENEWED: from the time at which we asked, for so long.
+    def granted(self, owner_node: NodeId, stamp: float, lease_s: float, now: float) -> None:
+        """Handle HOST_RENEWED: the lease lasts `lease_s` from `stamp`, the time of the request.
 
-        Raises RemoteProtocolError where it answers what was not asked, or promises too much.
+        Raises RemoteProtocolError if the stamp is in the future or the lease is too long.
         """
         if stamp > now or not 0 <= lease_s <= LEASE_S:
             raise RemoteProtocolError(f"HOST_RENEWED with a lease of {lease_s} s from {stamp}")
-        before = self.granted_until.get(home, float("-inf"))
-        self.granted_until[home] = max(before, stamp + lease_s)
+        before = self.granted_until.get(owner_node, float("-inf"))
+        self.granted_until[owner_node] = max(before, stamp + lease_s)
 
     def tick(self, now: float) -> None:
-        """Ask again where it is time; a few times a second."""
-        for home, at in self._ask_at.items():
+        """Send the renewal requests that are due. Called a few times a second."""
+        for owner_node, at in self._ask_at.items():
             if now >= at:
-                self._ask(home, now)
+                self._ask(owner_node, now)
         if len(self.granted_until) + len(self.promised_until) > len(self._ask_at):
             self._forget(now)
 
-    def _ask(self, home: NodeId, now: float) -> None:
-        self._ask_at[home] = now + ASK_S
-        self.outbox.send(home, HOST_RENEW, now)
+    def _ask(self, owner_node: NodeId, now: float) -> None:
+        self._ask_at[owner_node] = now + ASK_S
+        self.outbox.send(owner_node, HOST_RENEW, now)
 
     def _forget(self, now: float) -> None:
-        """What has ended long ago says nothing any more."""
-        for known in (self.granted_until, self.promised_until):
-            for node in [each for each, until in known.items() if until < now - LEASE_S]:
-                del known[node]
+        """Drop the leases that expired long ago."""
+        for expiries in (self.granted_until, self.promised_until):
+            for node in [each for each, until in expiries.items() if until < now - LEASE_S]:
+                del expiries[node]
 
-    # -- the home --------------------------------------------------------------------------------
+    # -- as the owner node -----------------------------------------------------------------------
 
-    def renew(self, host: NodeId, stamp: float, now: float) -> None:
-        """HOST_RENEW: a node that hosts our actors may go on, as long as we may ourselves."""
+    def renew(self, executing_node: NodeId, stamp: float, now: float) -> None:
+        """Handle HOST_RENEW: grant a lease that ends no later than this node's own."""
         lease_s = min(LEASE_S - LEASE_MARGIN_S, self.own_until - now)
         if lease_s <= 0:
-            return  # Others may be putting successors into our place.
-        self.extends(host, now)
-        self.outbox.send(host, HOST_RENEWED, stamp, lease_s)
+            return  # This node's lease has expired, so a successor may be taking over.
+        self.extends(executing_node, now)
+        self.outbox.send(executing_node, HOST_RENEWED, stamp, lease_s)
 
-    def extends(self, host: NodeId, now: float) -> float:
-        """A host may run what is ours for so long, also under the leases of a home that is dead."""
-        self.promised_until[host] = max(now + LEASE_S, self.promised_until.get(host, 0.0))
+    def extends(self, executing_node: NodeId, now: float) -> float:
+        """Record that a node may run this node's actors for another LEASE_S, and return that time.
+
+        In a failover this also covers a lease that the dead owner node had granted.
+        """
+        self.promised_until[executing_node] = max(
+            now + LEASE_S, self.promised_until.get(executing_node, 0.0)
+        )
         return now + LEASE_S
 
-    def stands_still_at(self, host: NodeId) -> float:
-        """Return when all that a host, if we never hear of it again, runs for us has stopped."""
-        return self.promised_until.get(host, float("-inf"))
+    def stands_still_at(self, executing_node: NodeId) -> float:
+        """Return when a node will have stopped this node's actors if it gets no more renewals."""
+        return self.promised_until.get(executing_node, float("-inf"))
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
-        foreign = {home for home in self.hosted.values() if home != self.own}
-        assert self._ask_at.keys() == foreign, "a home that is not asked, or is for nothing"
-        for home in (*self.granted_until, *self.promised_until):
-            assert home != self.own
+        """Raise AssertionError if an invariant is broken."""
+        foreign = {owner_node for owner_node in self.hosted.values() if owner_node != self.own}
+        assert self._ask_at.keys() == foreign, "renewals do not match the owner nodes"
+        for owner_node in (*self.granted_until, *self.promised_until):
+            assert owner_node != self.own

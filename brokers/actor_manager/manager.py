@@ -1,11 +1,38 @@
-"""The actor dispatcher: where each actor lives, and what happens when its worker dies.
+"""The actor life cycle: where each actor runs, and what happens when its worker dies.
 
-What    An actor is PENDING (waits for resources), STARTING or ALIVE (in a worker, with an
-        incarnation number), RESTARTING, or DEAD. Callers go to the worker directly; the
-        dispatcher tells those who have a handle where that is. Shared actors live many to a worker.
-        An actor that ends because its last handle is gone is found by nobody from then on.
-Never   opens a socket or reads a clock; never sees a call.
-Spec    docs/explanation/architecture.md, "Life of a call".
+The ActorManager of a node manages the actors that processes of this node have created, wherever
+they run. Unlike Ray's GcsActorManager it is not central; the GCS only records names and states. It
+never sees a call. It tells each watcher (a process or node with a handle) which worker runs the
+actor, and callers then send to that worker directly.
+
+An actor moves through these states:
+
+    PENDING     waits for its constructor arguments, and then for a worker and resources
+    STARTING    has a worker, which runs __init__
+    ALIVE       __init__ has returned
+    RESTARTING  has lost its worker and waits for another; STARTING follows
+    DEAD        final; only a Death record remains, for the latest 10,000 actors
+
+Each restart begins a new incarnation and uses up one of max_restarts, unless its cause is a
+draining node. Reports from a worker are ignored unless they are about the current worker and
+incarnation. With each restart, callers learn which of their calls had started, so they can resend
+the others.
+
+An actor dies if its constructor fails, if it exits, if it is killed, if its worker dies and it has
+no restarts left, if its owner ends, or if reference counting finds no handle to it. In the last
+case it first runs the calls that it has received, and lookups by name wait for its end, so they
+never return a handle to a dying actor.
+
+An actor has a worker of its own, shares one with other actors (shared_workers.py), or is served by
+the program that created it. Killing an actor kills a worker of its own. Other workers are asked to
+end the actor, and the kill is complete when they confirm that they start no more of its calls.
+
+Two incarnations never run at once. If a worker is unreachable rather than dead, its actors wait in
+`fenced` until its lease has expired (leases.py). An actor with a journal restarts on the node that
+has the journal, unless it has a replica and that node is gone. If this node dies, its successor
+takes over the actors that are to outlive it (spec_replication.py).
+
+The manager is a pure state machine. brokers/handlers/commands.py carries out its ``commands``.
 """
 
 from __future__ import annotations
@@ -30,7 +57,7 @@ from .shared_workers import HostKind, SharedHosts
 PENDING, STARTING, ALIVE, RESTARTING, DEAD = "PENDING", "STARTING", "ALIVE", "RESTARTING", "DEAD"
 
 Cause = bytes | str
-"""Why a life has ended: an outcome that somebody else has made, or the reason in a few words."""
+"""The reason why an incarnation ended: a serialized error outcome, or a short text."""
 _CLASSES_MAX = 1000
 
 
@@ -51,28 +78,28 @@ class Start:
 
 @define
 class ReleaseGrant:
-    """Resources of a shared actor are free."""
+    """Release the resources of an actor in a shared worker."""
 
     grant: Grant
 
 
 @define
 class Withdraw:
-    """The actor has ended before it had a worker: nobody waits for one any more."""
+    """Cancel the worker request of an actor that has ended before it got a worker."""
 
     actor: ActorId
 
 
 @define
 class Record:
-    """The actor's state has changed: write it to the GCS."""
+    """Write the actor's changed state to the GCS."""
 
     actor: ActorId
 
 
 @define
 class GiveJournal:
-    """The next life of an actor begins on another node than the last: it needs the journal."""
+    """Send an actor's journal to the node where the actor restarts."""
 
     actor: ActorId
     host: NodeId
@@ -81,7 +108,7 @@ class GiveJournal:
 
 @define
 class Silenced:
-    """No call of a killed life begins any more: who waits for that may go on."""
+    """A killed incarnation starts no more calls, so the replies that wait for that may be sent."""
 
     actor: ActorId
 
@@ -95,23 +122,23 @@ Command = (
 
 @frozen
 class Death:
-    """What is remembered of a dead actor."""
+    """The record of a dead actor."""
 
     cause: Cause
     class_name: str
     name: str
     restarts: int
-    """Its max_restarts."""
+    """The actor's max_restarts."""
     crashed: bool
-    """Whether more restarts would have let it live on."""
+    """Whether a higher max_restarts would have kept the actor alive."""
     is_served: bool = False
-    """It lived in a program of its own, which may serve it again."""
+    """A program served the actor in its own process, and may serve it again."""
     journal_at: NodeId = b""
-    """The node that it has left a journal with, if any."""
+    """The node that still has the actor's journal, or b""."""
 
 
 class Actor:
-    """One actor of this node."""
+    """An actor that this node owns."""
 
     __slots__ = (
         "actor",
@@ -145,32 +172,34 @@ class Actor:
         self.class_id = class_id
         self.details = details
         self.arguments = arguments
-        """For its constructor; None until its owner has sent them, empty when none starts it."""
+        """The constructor arguments: None until the creator has sent them, and b"" once no restart
+        can need them."""
         self.state = PENDING
         self.worker: ProcessId | None = None
         self.incarnation = 0
         self.journal_at: NodeId = b""
-        """The node that has its journal, where it keeps one: its next life begins there."""
+        """The node that has the actor's journal, or b"". The actor restarts there."""
         self.restarts_left: int = details["restarts"]
         self.cause: Cause = b""
-        """Why the life before this one has ended."""
+        """The reason why the previous incarnation ended."""
         self.begun: dict[ProcessId, int] | None = None
-        """By caller, the last call that had begun in that life; None: nobody knows."""
+        """For each caller, the last call that had started in the previous incarnation. None means
+        unknown."""
         self.grant: Grant | None = None
         self.watchers: set[ProcessId] = {owner}
         self.unreferenced = False
-        """Its last handle was gone when the directory looked last."""
+        """The object directory has reported that no handle is left."""
         self.ending = False
-        """Its worker is to end it: nothing calls that off."""
+        """The worker has been told to end the actor. This cannot be undone."""
 
     @property
     def reported_state(self) -> str:
-        """Its state for people: it is RESTARTING until the constructor of a restart has ended."""
+        """The state that users see. It stays RESTARTING until the constructor of a restart returns."""
         return RESTARTING if self.state == STARTING and self.incarnation else self.state
 
     @property
     def ends_with(self) -> str:
-        """Its owner in hex: the driver, a detached actor above it, or itself if it is detached."""
+        """The owner that it shares fate with, in hex: a driver, a detached ancestor, or itself."""
         if self.details["detached"]:
             return self.actor.hex()
         variables = self.details["env"]
@@ -178,7 +207,7 @@ class Actor:
 
     @property
     def env(self) -> Environment:
-        """Its job, its owner and its variables, as workers are chosen by them."""
+        """The environment that its worker must have: its job, its owner and its variables."""
         variables = self.details["env"]
         if self.details["detached"] or OWNER_VARIABLE in variables:
             variables = {
@@ -189,7 +218,7 @@ class Actor:
 
     @property
     def group(self) -> bytes:
-        """The placement group that it lives in, b"" for none."""
+        """The actor's placement group, or b""."""
         match self.details.get("where"):
             case [_strategy, _node, _soft, _selector, [bytes(group_id), *_], *_]:
                 return group_id
@@ -197,37 +226,37 @@ class Actor:
 
     @property
     def is_journaled(self) -> bool:
-        """Whether its next life knows what came of each call."""
+        """Whether the actor keeps a journal, from which a restart recovers its state."""
         return self.details.get("recovery") in ("replay", "state")
 
     @property
     def survives_node(self) -> bool:
-        """Whether others know what anybody has heard of it."""
+        """Whether its journal is replicated to a second node before replies are sent."""
         return self.details.get("survives") == "node"
 
     @property
     def outlives_home(self) -> bool:
-        """Whether it lives on under the successor of its node."""
+        """Whether the successor takes the actor over if its owner node dies."""
         lasts = self.details["detached"] or self.survives_node
         return bool(lasts and self.restarts_left and self.arguments is not None)
 
     @property
     def shared(self) -> bool:
-        """Whether it lives in a worker with others."""
+        """Whether the actor shares its worker with other actors."""
         return bool(self.details["isolation"] == "shared")
 
     @property
     def is_served(self) -> bool:
-        """Whether it lives in the program that made it, which goes on when the actor ends."""
+        """Whether the actor runs in the program that created it, which outlives the actor."""
         return bool(self.details["isolation"] == "service")
 
 
 class Dispatcher:
-    """All actors of one node.
+    """The actors that one node owns.
 
     Args:
-        shared_hosts: how many workers shared actors live in.
-        is_held: whether somebody has a handle of an actor now, as who counts them knows.
+        shared_workers_max: the number of shared workers for each kind of actor.
+        is_referenced: returns whether any handle to an actor exists now.
     """
 
     def __init__(
@@ -235,7 +264,7 @@ class Dispatcher:
     ) -> None:
         self._is_held = is_held
         self.is_there: Callable[[NodeId], bool] = lambda _node: True
-        """Says whether a life may begin at a node that has its journal."""
+        """Returns whether an actor can restart on a node that has its journal."""
         self.actors: dict[ActorId, Actor] = {}
         self.by_worker: dict[ProcessId, set[ActorId]] = {}
         self.by_group: dict[bytes, dict[ActorId, None]] = {}
@@ -243,35 +272,35 @@ class Dispatcher:
         self.hosts = SharedHosts(shared_hosts, self._claim_host)
         self.commands: Outbox[Command] = Outbox()
         self.dead: OrderedDict[ActorId, Death] = OrderedDict()
-        """The most recent dead actors."""
+        """The most recently dead actors."""
         self.recent_names = RecentNames()
         self.claiming: set[ActorId] = set()
-        """Dead actors whose names may still be taken."""
+        """The dead actors whose names have not been released yet."""
         self._latest_details: dict[bytes, ActorSpec] = {}
         self.fenced: dict[ProcessId, list[ActorId]] = {}
-        """By worker out of reach: what starts again when that has certainly stopped."""
+        """For each unreachable worker, the actors that restart once it has certainly stopped."""
         self.doomed: dict[ProcessId, str] = {}
         self.killing: dict[ActorId, dict[int, ProcessId]] = {}
-        """Killed lives by incarnation, with the worker of others that has not yet said that it
-        begins no more calls of them."""
-        """Workers that are killed so that their actors start anew, and why."""
+        """For each killed actor, by incarnation: the worker that has yet to confirm that it starts
+        no more calls."""
         self.writing: dict[ActorId, ProcessId] = {}
-        """By killed life whose call goes on: the next one begins when its journal is whole."""
+        """The killed actors whose shared worker is still finishing a call. Each restarts when its
+        journal is complete."""
 
-    # -- birth -----------------------------------------------------------------------------------
+    # -- creation and placement ------------------------------------------------------------------
 
     def create(
         self,
         owner: ProcessId,
-        identity: ActorId,
+        actor_id: ActorId,
         class_id: bytes,
         details: ActorSpec,
         arguments: bytes | None,
     ) -> None:
-        """CREATE_ACTOR: place it, or let it wait: for resources, or for its arguments (None)."""
-        actor = Actor(identity, owner, class_id, self._shared(class_id, details), arguments)
+        """Handle CREATE_ACTOR: place an actor, or wait for its arguments if they are None."""
+        actor = Actor(actor_id, owner, class_id, self._shared(class_id, details), arguments)
         self._add(actor)
-        self.commands.append(Record(identity))
+        self.commands.append(Record(actor_id))
         if arguments is not None:
             self._seek_place(actor)
 
@@ -283,7 +312,7 @@ class Dispatcher:
             self.by_group.setdefault(group, {})[actor.actor] = None
 
     def _shared(self, class_id: bytes, details: ActorSpec) -> ActorSpec:
-        """Return the details of the last actor of a class where they are equal: one for many."""
+        """Intern the spec: actors of one class with equal specs share one dict."""
         latest = self._latest_details.get(class_id)
         if latest is not None and latest == details:
             return latest
@@ -293,12 +322,12 @@ class Dispatcher:
         return details
 
     def arguments_arrived(
-        self, owner: ProcessId, identity: ActorId, arguments: bytes | None, error: bytes
+        self, owner: ProcessId, actor_id: ActorId, arguments: bytes | None, error: bytes
     ) -> None:
-        """ACTOR_ARGUMENTS: place it; where one of them has failed (None), that is its end."""
-        actor = self.actors.get(identity)
+        """Handle ACTOR_ARGUMENTS: place the actor, or fail it if an argument has failed (None)."""
+        actor = self.actors.get(actor_id)
         if actor is None or actor.owner != owner or actor.arguments is not None:
-            return  # It was killed while it waited.
+            return  # The actor was killed while it waited.
         if arguments is None:
             self._end(actor, error)
         else:
@@ -313,10 +342,11 @@ class Dispatcher:
         else:
             self._claim(actor, None)
 
-    def _claim(self, actor: Actor, host: ProcessId | None) -> None:
+    def _claim(self, actor: Actor, shared_worker: ProcessId | None) -> None:
         where = read_where(actor.details.get("where"))
         if self._is_bound(actor) and not where.group:
-            soft = actor.survives_node and (where.soft or not where.node)  # Its copy is here.
+            # This node has a replica.
+            soft = actor.survives_node and (where.soft or not where.node)
             where = replace(where, node=actor.journal_at, soft=soft, preferred=())
         self.commands.append(
             Claim(
@@ -324,44 +354,44 @@ class Dispatcher:
                 where.amounts(read_request(actor.details["placement"])),
                 where.amounts(read_request(actor.details["resources"])),
                 actor.env,
-                host,
+                shared_worker,
                 where,
             )
         )
 
     def _is_bound(self, actor: Actor) -> bool:
-        """Whether its next life has to begin where the last one was."""
-        # With survives="node" there is a copy here of all that anybody has heard of.
-        left_at = actor.journal_at
-        return bool(left_at) and (not actor.survives_node or self.is_there(left_at))
+        """Return whether the actor must restart on the node that has its journal."""
+        # With survives="node", this node has a replica that covers every reply that was sent.
+        journal_node = actor.journal_at
+        return bool(journal_node) and (not actor.survives_node or self.is_there(journal_node))
 
     def _seek_shared(self, actor: Actor) -> None:
         place = actor.journal_at if self._is_bound(actor) else b""
         kind = HostKind(actor.env, actor.is_journaled, place)
-        if (host := self.hosts.seek(actor.actor, kind)) is not None:
-            self._enter_host(actor, host)
+        if (shared_worker := self.hosts.seek(actor.actor, kind)) is not None:
+            self._enter_host(actor, shared_worker)
 
-    def _claim_host(self, identity: ActorId, kind: HostKind) -> None:
-        """Claim a worker for many, as an actor without needs."""
-        self.commands.append(Claim(identity, {}, {}, kind.env, None, Where(node=kind.node)))
+    def _claim_host(self, actor_id: ActorId, kind: HostKind) -> None:
+        """Request a shared worker. The request bears an actor's id but asks for no resources."""
+        self.commands.append(Claim(actor_id, {}, {}, kind.env, None, Where(node=kind.node)))
 
-    def _enter_host(self, actor: Actor, host: ProcessId) -> None:
+    def _enter_host(self, actor: Actor, shared_worker: ProcessId) -> None:
         if read_request(actor.details["resources"]):
-            self._claim(actor, host)
+            self._claim(actor, shared_worker)
         else:
-            self._place(actor, host, None)
+            self._place(actor, shared_worker, None)
 
     def claimed(
-        self, identity: ActorId, worker: ProcessId, grant: Grant | None, *, in_host: bool
+        self, actor_id: ActorId, worker: ProcessId, grant: Grant | None, *, in_host: bool
     ) -> None:
-        """The scheduler has served a claim, of a worker or (in_host) of resources in one."""
-        entering = None if in_host else self.hosts.arrived(identity, worker)
+        """Start an actor with the worker, or the resources in a shared worker, that it requested."""
+        entering = None if in_host else self.hosts.arrived(actor_id, worker)
         if entering is not None:
             self.by_worker.setdefault(worker, set())
             for each in entering:
                 self._enter_host(self.actors[each], worker)
             return
-        actor = self.actors.get(identity)
+        actor = self.actors.get(actor_id)
         if actor is None:
             if not in_host:
                 self.commands.append(Kill(worker, "its actor was ended before it started"))
@@ -369,31 +399,31 @@ class Dispatcher:
                 self.commands.append(ReleaseGrant(grant))
         elif actor.shared and in_host and worker not in self.hosts.kinds:
             if grant is not None:
-                self.commands.append(ReleaseGrant(grant))  # The host died in the meantime.
+                self.commands.append(ReleaseGrant(grant))  # The shared worker has died meanwhile.
             self._seek_place(actor)
         else:
             self._place(actor, worker, grant)
 
-    def claim_lost(self, identity: ActorId) -> None:
-        """The worker that was to serve a claim has died: claim again."""
-        actor = self.actors.get(identity)
-        others = self.hosts.claim_lost(identity)
+    def claim_lost(self, actor_id: ActorId) -> None:
+        """Repeat a request whose assigned worker died before the actor could start."""
+        actor = self.actors.get(actor_id)
+        others = self.hosts.claim_lost(actor_id)
         for each in others or ():
             self._seek_shared(self.actors[each])
         if others is None and actor is not None and actor.worker is None:
             self._seek_place(actor)
 
-    def claim_refused(self, identity: ActorId, cause: bytes) -> None:
-        """No node may serve a claim: its actor is dead, and others claim for themselves."""
-        others = self.hosts.claim_lost(identity)
-        self.kill(identity, cause, no_restart=True)
+    def claim_refused(self, actor_id: ActorId, cause: bytes) -> None:
+        """Fail an actor that no node can run. Actors that relied on its request make their own."""
+        others = self.hosts.claim_lost(actor_id)
+        self.kill(actor_id, cause, no_restart=True)
         for each in others or ():
-            if each != identity:
+            if each != actor_id:
                 self._seek_shared(self.actors[each])
 
-    def journal_of(self, identity: ActorId) -> NodeId:
-        """Return the node that has the journal of an actor; b"": there is none."""
-        actor = self.actors.get(identity)
+    def journal_of(self, actor_id: ActorId) -> NodeId:
+        """Return the node that has an actor's journal, or b""."""
+        actor = self.actors.get(actor_id)
         return b"" if actor is None else actor.journal_at
 
     def _place(self, actor: Actor, worker: ProcessId, grant: Grant | None) -> None:
@@ -401,68 +431,68 @@ class Dispatcher:
         actor.grant = grant if actor.shared else None
         actor.state = STARTING
         if actor.is_journaled:
-            host = node_of(worker)
-            if actor.journal_at not in (b"", host):
-                self.commands.append(GiveJournal(actor.actor, host, actor.journal_at))
-            actor.journal_at = host
+            executing_node = node_of(worker)
+            if actor.journal_at not in (b"", executing_node):
+                self.commands.append(GiveJournal(actor.actor, executing_node, actor.journal_at))
+            actor.journal_at = executing_node
         self.by_worker.setdefault(worker, set()).add(actor.actor)
         self.commands.append(Start(actor.actor))
         self._changed(actor)
 
     def started(
-        self, worker: ProcessId, identity: ActorId, incarnation: int, error: bytes | None
+        self, worker: ProcessId, actor_id: ActorId, incarnation: int, error: bytes | None
     ) -> None:
-        """ACTOR_STARTED: its __init__ has ended; with an error the actor is dead."""
-        actor = self.actors.get(identity)
+        """Handle ACTOR_STARTED: __init__ has finished. If it failed, the actor is dead."""
+        actor = self.actors.get(actor_id)
         if actor is None or actor.worker != worker or actor.incarnation != incarnation:
             return
         if error is not None:
             self._end(actor, error)
             return
         actor.state = ALIVE
-        self.commands.append(Record(identity))
+        self.commands.append(Record(actor_id))
         if actor.restarts_left == 0:
             actor.arguments = b""
         if actor.unreferenced:
             self._let_end(actor)
 
-    def inherit(self, actor: Actor, home: NodeId, cause: Cause) -> None:
-        """An actor of a dead home is this node's now; without a worker it waits for stopped()."""
+    def inherit(self, actor: Actor, dead_node: NodeId, cause: Cause) -> None:
+        """Take over an actor of a dead node. Without a worker, it restarts after worker_stopped()."""
         self._add(actor)
         if actor.worker is not None:
             self.by_worker.setdefault(actor.worker, set()).add(actor.actor)
             self.commands.append(Record(actor.actor))
         elif self._restart_or_end(actor, cause):
-            self.fenced.setdefault(home, []).append(actor.actor)
+            self.fenced.setdefault(dead_node, []).append(actor.actor)
 
     # -- watching --------------------------------------------------------------------------------
 
-    def knows(self, identity: ActorId) -> bool:
-        """Return whether this actor lives here, or died not long ago."""
-        return identity in self.actors or identity in self.dead
+    def knows(self, actor_id: ActorId) -> bool:
+        """Return whether this node owns the actor, or remembers its death."""
+        return actor_id in self.actors or actor_id in self.dead
 
-    def watch(self, process: ProcessId, identity: ActorId) -> None:
-        """WATCH_ACTOR: tell the process now and at every change.
+    def watch(self, process: ProcessId, actor_id: ActorId) -> None:
+        """Handle WATCH_ACTOR: send a process the actor's state now and after every change.
 
-        Who comes when the actor is about to end hears of its end, and not of a life.
+        If the actor is about to end, the process is told only of its death.
         """
-        actor = self.actors.get(identity)
+        actor = self.actors.get(actor_id)
         if actor is not None:
             actor.watchers.add(process)
         if actor is None or not actor.ending:
-            self.commands.append(TellState(process, identity))
+            self.commands.append(TellState(process, actor_id))
 
     def _changed(self, actor: Actor) -> None:
         self.commands.append(Record(actor.actor))
-        # Sorted, here as elsewhere: same events, same commands, in the same order.
+        # Sets are always iterated in sorted order, so that the same events give the same commands.
         for process in sorted(actor.watchers):
             self.commands.append(TellState(process, actor.actor))
 
-    # -- death -----------------------------------------------------------------------------------
+    # -- death and restart -----------------------------------------------------------------------
 
-    def unreferenced(self, identity: ActorId) -> None:
-        """No handle is left: end it when what has been sent to it has run."""
-        actor = self.actors.get(identity)
+    def unreferenced(self, actor_id: ActorId) -> None:
+        """End an actor that has no handle left, after it has run the calls sent to it."""
+        actor = self.actors.get(actor_id)
         if actor is None or actor.details["detached"]:
             return
         actor.unreferenced = True
@@ -473,7 +503,9 @@ class Dispatcher:
             self._let_end(actor)
 
     def _is_wanted(self, actor: Actor) -> bool:
-        """Whether it is to live on; who found it by name may have made a handle again."""
+        """Return whether the actor is still referenced. A lookup by name may have made a new
+        handle.
+        """
         if actor.unreferenced and self._is_held(actor.actor):
             actor.unreferenced = False
         return not actor.unreferenced
@@ -486,78 +518,82 @@ class Dispatcher:
             self._tell_end(actor, actor.worker, killed=False)
 
     def _tell_end(self, actor: Actor, worker: ProcessId, *, killed: bool) -> None:
-        """Ask a worker to run what has arrived (killed: nothing more) and end the actor."""
+        """Ask a worker to end an actor: after the calls it has received, or at once if `killed`."""
         self.commands.tell(worker, messages.END_ACTOR, actor.actor, actor.incarnation, killed)
         if killed:
             self.killing.setdefault(actor.actor, {})[actor.incarnation] = worker
 
-    def silenced(self, worker: ProcessId, identity: ActorId, incarnation: int) -> None:
-        """ACTOR_KILLED: the worker begins no more calls of a life that was killed."""
-        lives = self.killing.get(identity, {})
-        if lives.get(incarnation) != worker:
+    def silenced(self, worker: ProcessId, actor_id: ActorId, incarnation: int) -> None:
+        """Handle ACTOR_KILLED: the worker starts no more calls of a killed incarnation."""
+        incarnations = self.killing.get(actor_id, {})
+        if incarnations.get(incarnation) != worker:
             return
-        del lives[incarnation]
-        if not lives:
-            del self.killing[identity]
-        self.commands.append(Silenced(identity))
+        del incarnations[incarnation]
+        if not incarnations:
+            del self.killing[actor_id]
+        self.commands.append(Silenced(actor_id))
 
-    def excuse(self, identity: ActorId) -> bool:
-        """Wait no longer for the program that has served a killed actor; False: it was no such one.
+    def excuse(self, actor_id: ActorId) -> bool:
+        """Stop waiting for a busy program to confirm the kill of an actor that it serves.
 
-        The program is busy. It reads of that end before it begins another call.
+        That is safe, because the program reads the kill before it starts another call. Returns
+        False if the actor was not served by a program.
         """
-        death = self.dead.get(identity)
+        death = self.dead.get(actor_id)
         if death is None or not death.is_served:
             return False
-        for incarnation, program in list(self.killing.get(identity, {}).items()):
-            self.silenced(program, identity, incarnation)
+        for incarnation, program in list(self.killing.get(actor_id, {}).items()):
+            self.silenced(program, actor_id, incarnation)
         return True
 
-    def is_ending(self, identity: ActorId) -> bool:
-        """Return whether an end is under way: of a life, or of its claim to its name."""
-        actor = self.actors.get(identity)
-        if actor is None or identity in self.killing:
-            return identity in self.killing or identity in self.claiming
+    def is_ending(self, actor_id: ActorId) -> bool:
+        """Return whether an incarnation is being terminated, or a dead actor still has its name."""
+        actor = self.actors.get(actor_id)
+        if actor is None or actor_id in self.killing:
+            return actor_id in self.killing or actor_id in self.claiming
         return actor.ending or actor.worker in self.doomed
 
-    def name_is_free(self, identity: ActorId) -> None:
-        """Nobody finds this dead actor by its name any more, and others may take it."""
-        self.claiming.discard(identity)
+    def name_is_free(self, actor_id: ActorId) -> None:
+        """Record that a dead actor's name has been released."""
+        self.claiming.discard(actor_id)
 
-    def exited(self, worker: ProcessId, identity: ActorId, cause: bytes) -> None:
-        """ACTOR_EXIT: the actor ended itself, or was drained; or nothing writes its journal."""
-        actor = self.actors.get(identity)
-        if actor is not None and self.writing.get(identity) == worker:
-            del self.writing[identity]
+    def exited(self, worker: ProcessId, actor_id: ActorId, cause: bytes) -> None:
+        """Handle ACTOR_EXIT: the actor has exited, or a killed incarnation has finished its
+        journal.
+        """
+        actor = self.actors.get(actor_id)
+        if actor is not None and self.writing.get(actor_id) == worker:
+            del self.writing[actor_id]
             self._seek_place(actor)
         elif actor is not None and actor.worker == worker:
             self._end(actor, cause or UNREFERENCED)
 
-    def kill(self, identity: ActorId, cause: Cause, *, no_restart: bool) -> None:
-        """KILL_ACTOR: end it now; its worker dies unless others live there."""
-        actor = self.actors.get(identity)
+    def kill(self, actor_id: ActorId, cause: Cause, *, no_restart: bool) -> None:
+        """Handle KILL_ACTOR: end an incarnation now. Its worker is killed too, unless it is shared."""
+        actor = self.actors.get(actor_id)
         if actor is None:
             return
         if no_restart or actor.restarts_left == 0:
             actor.restarts_left = 0
             self._end(actor, cause, killed=True, crashed=not no_restart)
         elif actor.worker is None:
-            actor.restarts_left -= actor.restarts_left > 0  # As if it had been a moment later.
-            self.commands.append(Record(identity))
+            # As if it had been killed just after its start.
+            actor.restarts_left -= actor.restarts_left > 0
+            self.commands.append(Record(actor_id))
         elif actor.worker in self.hosts.kinds:
             worker = actor.worker
             self._leave(actor)
             self._tell_end(actor, worker, killed=True)
             if self._restart_or_end(actor, cause):
                 if actor.is_journaled:
-                    self.writing[identity] = worker
+                    self.writing[actor_id] = worker
                 else:
                     self._seek_place(actor)
         else:
-            self._doom(actor.worker, "zray.kill(no_restart=False) ended that life")
+            self._doom(actor.worker, "zray.kill(no_restart=False) ended that incarnation")
 
     def _doom(self, worker: ProcessId, reason: str) -> None:
-        """Kill a worker whose actors live on."""
+        """Kill a worker so that its actors restart."""
         self.doomed[worker] = reason
         self.commands.append(Kill(worker, reason))
 
@@ -576,10 +612,10 @@ class Dispatcher:
         self._leave(actor)
         actor.state = DEAD
         actor.cause = cause
-        counts_for_others = self.hosts.ended(actor.actor)
+        others_need_request = self.hosts.ended(actor.actor)
         self._changed(actor)
         if worker is None:
-            if not counts_for_others:
+            if not others_need_request:
                 self.commands.append(Withdraw(actor.actor))
         else:
             if worker in self.hosts.kinds or actor.is_served:
@@ -597,13 +633,15 @@ class Dispatcher:
         if details["name"]:
             self.claiming.add(actor.actor)
         is_served = actor.is_served
-        its = (cause, details["class"], details["name"] or "", details["restarts"])
-        self.dead[actor.actor] = Death(*its, crashed and not is_served, is_served, actor.journal_at)
+        fields = (cause, details["class"], details["name"] or "", details["restarts"])
+        self.dead[actor.actor] = Death(
+            *fields, crashed and not is_served, is_served, actor.journal_at
+        )
         if len(self.dead) > 10_000:
             self.dead.popitem(last=False)
 
     def may_restart(self, worker: ProcessId) -> bool:
-        """Return whether an actor of this worker has another life, should the worker die."""
+        """Return whether any actor of this worker would restart if the worker died."""
         return any(self.actors[each].restarts_left != 0 for each in self.by_worker.get(worker, ()))
 
     def worker_died(
@@ -614,46 +652,49 @@ class Dispatcher:
         may_run: bool = False,
         begun: dict[ActorId, dict[ProcessId, int]] | None = None,
     ) -> None:
-        """Its actors restart where they may; else they are dead.
+        """Restart the actors of a dead worker, or end those that have no restarts left.
 
         Args:
-            worker: which was their place.
-            cause: why it died.
-            may_run: it is out of reach, and may run on for a while: they restart with stopped().
-            begun: by actor and caller, the last call that had begun there; None: nobody knows.
+            may_run: the worker is only unreachable and may still be running. Its actors then
+                restart after worker_stopped().
+            started_calls: by actor and caller, the last call that had started; None if unknown.
         """
         self.hosts.kinds.pop(worker, None)
         cause = self.doomed.pop(worker, cause)
-        for identity, lives in list(self.killing.items()):
-            for incarnation in [each for each, where in lives.items() if where == worker]:
-                self.silenced(worker, identity, incarnation)
-        for identity in [each for each, where in self.writing.items() if where == worker]:
-            del self.writing[identity]
-            self._seek_behind(worker, self.actors[identity], may_run=may_run)
-        for identity in sorted(self.by_worker.pop(worker, ())):
-            actor = self.actors[identity]
+        for actor_id, incarnations in list(self.killing.items()):
+            for incarnation in [
+                each for each, each_worker in incarnations.items() if each_worker == worker
+            ]:
+                self.silenced(worker, actor_id, incarnation)
+        for actor_id in [
+            each for each, each_worker in self.writing.items() if each_worker == worker
+        ]:
+            del self.writing[actor_id]
+            self._seek_behind(worker, self.actors[actor_id], may_run=may_run)
+        for actor_id in sorted(self.by_worker.pop(worker, ())):
+            actor = self.actors[actor_id]
             self._leave(actor)
-            its_calls = None if begun is None else begun.get(identity, {})
-            if self._restart_or_end(actor, cause, its_calls):
+            actor_calls = None if begun is None else begun.get(actor_id, {})
+            if self._restart_or_end(actor, cause, actor_calls):
                 self._seek_behind(worker, actor, may_run=may_run)
 
     def _seek_behind(self, worker: ProcessId, actor: Actor, *, may_run: bool) -> None:
-        """The worker of its last life is gone, or will be."""
+        """Place an actor again: at once, or after its former worker has certainly stopped."""
         if may_run:
             self.fenced.setdefault(worker, []).append(actor.actor)
         else:
             self._seek_place(actor)
 
     def stopped(self, worker: ProcessId) -> None:
-        """A worker that was out of reach has certainly stopped: its actors restart."""
-        for identity in self.fenced.pop(worker, ()):
-            if identity in self.actors:
-                self._seek_place(self.actors[identity])
+        """Restart the actors of an unreachable worker that has now certainly stopped."""
+        for actor_id in self.fenced.pop(worker, ()):
+            if actor_id in self.actors:
+                self._seek_place(self.actors[actor_id])
 
     def _restart_or_end(
-        self, actor: Actor, cause: Cause, begun: dict[ProcessId, int] | None = None
+        self, actor: Actor, cause: Cause, started_calls: dict[ProcessId, int] | None = None
     ) -> bool:
-        """Let it restart, where it may: returns whether it seeks a place now."""
+        """Begin the next incarnation, or end the actor. Return whether it needs a new worker."""
         if actor.restarts_left == 0 or not self._is_wanted(actor):
             self._end(actor, cause, crashed=not actor.ending and not actor.unreferenced)
             return False
@@ -661,21 +702,21 @@ class Dispatcher:
             actor.restarts_left -= 1
         actor.incarnation += 1
         actor.state = RESTARTING
-        actor.cause, actor.begun = cause, begun
+        actor.cause, actor.begun = cause, started_calls
         self._changed(actor)
         return True
 
     def move(self, worker: ProcessId) -> bool:
-        """The worker's node is leaving: let its actors start again elsewhere, at no cost to them.
+        """Restart the actors of a worker on a draining node, without using up a restart.
 
-        False where one of them has no restarts, or a journal without a copy: it stays, and the
-        others with it.
+        Returns False and moves none of them if any actor has no restarts left, is not ALIVE, or has
+        a journal without a replica.
         """
         actors = [self.actors[each] for each in sorted(self.by_worker.get(worker, ()))]
         if any(actor.restarts_left == 0 or actor.state != ALIVE for actor in actors):
             return False
         if any(map(self._is_bound, actors)):
-            return False  # Its journal is there alone.
+            return False  # That node has the only copy of a journal.
         for actor in actors:
             if actor.restarts_left > 0:
                 actor.restarts_left += 1
@@ -685,48 +726,48 @@ class Dispatcher:
         return True
 
     def retire_hosts(self, jobs: set[str]) -> None:
-        """End the hosts without actors whose job is none of these: nobody will use them again."""
+        """Kill the empty shared workers that belong to none of these running jobs."""
         for worker in self.hosts.without_job(jobs):
             if not self.by_worker.get(worker):
                 del self.hosts.kinds[worker]
                 self.commands.append(Kill(worker, "its job has ended"))
 
     def process_died(self, process: ProcessId, cause: Cause) -> None:
-        """A process with handles is gone (its holds are the directory's affair)."""
+        """Remove a dead process as a watcher, and fail the actors that wait for its arguments."""
         for actor in list(self.actors.values()):
             actor.watchers.discard(process)
             if actor.arguments is None and actor.owner == process:
                 self._end(actor, cause)
 
-    # -- for people and tests --------------------------------------------------------------------
+    # -- statistics and invariants ---------------------------------------------------------------
 
     def statistics(self) -> dict[str, int]:
-        """Return counts by state."""
+        """Return the number of actors in each state."""
         counts: dict[str, int] = {}
         for actor in self.actors.values():
             counts[actor.state] = counts.get(actor.state, 0) + 1
         return counts
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
-        assert not self.claiming & self.actors.keys(), "it lives, and gives up its name"
-        for identity, actor in self.actors.items():
+        """Raise AssertionError if an invariant is broken."""
+        assert not self.claiming & self.actors.keys(), "a live actor is releasing its name"
+        for actor_id, actor in self.actors.items():
             assert actor.state != DEAD
-            assert not actor.ending or actor.state == ALIVE, "it is to end where it does not live"
+            assert not actor.ending or actor.state == ALIVE, "an ending actor is not ALIVE"
             if actor.worker is not None:
                 assert actor.arguments is not None, "started without arguments"
-                assert identity in self.by_worker[actor.worker]
+                assert actor_id in self.by_worker[actor.worker]
                 assert actor.state in (STARTING, ALIVE)
             else:
                 assert actor.state in (PENDING, RESTARTING)
         for worker in self.fenced:
-            assert worker not in self.by_worker, "out of reach, and used"
-        for lives in self.killing.values():
-            assert lives, "nobody is to answer"
-        assert self.doomed.keys() <= self.by_worker.keys(), "killed, and nobody is told why"
-        for hosted in self.by_worker.values():
-            # A host that is told to leave is none any more, with its actors still in it.
+            assert worker not in self.by_worker, "a fenced worker has actors"
+        for incarnations in self.killing.values():
+            assert incarnations, "a kill waits for no confirmation"
+        assert self.doomed.keys() <= self.by_worker.keys(), "a killed worker is unknown"
+        for actor_ids in self.by_worker.values():
+            # A worker that is being migrated no longer counts as shared, but still has its actors.
             alone = not all(
-                self.actors[each].shared or self.actors[each].is_served for each in hosted
+                self.actors[each].shared or self.actors[each].is_served for each in actor_ids
             )
-            assert len(hosted) <= 1 or not alone, "a process actor shares its worker"
+            assert len(actor_ids) <= 1 or not alone, "a process actor shares its worker"

@@ -1,10 +1,8 @@
-"""What becomes of an actor whose home is another node: asked there, where it is decided.
+"""Asks the owner node of a remote actor whether the actor is alive.
 
-What    The GCS says who has a name, the actor's home whether it lives: ask() puts the question
-        behind all that this node has said before, holds and kills among it. The home answers when
-        no end is under way (termination.py). reach() waits for a home that is out of reach: it may
-        come back, or have a successor soon.
-Never   takes the word of another node than the home.
+The GCS maps a name to an actor, but only the owner node knows whether that actor is alive. The
+query travels on the peer link, so it arrives after this node's earlier references and kills. The
+owner node replies once no termination is in progress (termination.py).
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from ..peers.members import Members
 from .termination import Then
 
 REACHED_S = 10.0
-"""Who waits for the home of an actor for longer is told so."""
+"""The longest wait for an unreachable owner node to reconnect or to fail over."""
 
 Reached = Callable[[Exception | None], None]
 
@@ -33,70 +31,72 @@ class _Waiter:
 
 
 class ActorsElsewhere:
-    """The questions of one node about actors of others.
+    """This node's queries about the actors of other nodes.
 
     Args:
-        members: the other nodes.
-        home: returns who has the books of an actor; b"": nobody; None: that is not known yet.
+        owner_node_of: returns an actor's owner node: b"" if it has none, and None if that is not
+            known yet.
     """
 
-    def __init__(self, members: Members, home: Callable[[ActorId], NodeId | None]) -> None:
+    def __init__(self, members: Members, owner_node_of: Callable[[ActorId], NodeId | None]) -> None:
         self._members = members
-        self._home = home
+        self._home = owner_node_of
         self._asked: dict[int, tuple[ActorId, NodeId, Then]] = {}
         self._last = 0
         self._waiting: list[_Waiter] = []
 
-    def reach(self, actor: ActorId, now: float, then: Reached) -> None:
-        """Call when the home of an actor is known: now or in a moment, else with an error."""
+    def reach(self, actor: ActorId, now: float, callback: Reached) -> None:
+        """Call back once the actor's owner node is known, or with an error after a timeout."""
         if self._home(actor) is None:
-            self._waiting.append(_Waiter(actor, now + REACHED_S, then))
+            self._waiting.append(_Waiter(actor, now + REACHED_S, callback))
         else:
-            then(None)
+            callback(None)
 
     def look(self, now: float) -> None:
-        """A few times a second."""
+        """Complete or time out the waits for owner nodes. Called a few times a second."""
         waiting, self._waiting = self._waiting, []
-        for each in waiting:
-            if self._home(each.actor) is not None:
-                each.then(None)
-            elif now < each.until:
-                self._waiting.append(each)
+        for waiter in waiting:
+            if self._home(waiter.actor) is not None:
+                waiter.then(None)
+            elif now < waiter.until:
+                self._waiting.append(waiter)
             else:
-                each.then(_out_of_reach(each.actor))
+                waiter.then(_out_of_reach(waiter.actor))
 
-    def ask(self, actor: ActorId, then: Then) -> None:
-        """Have the actor's home say whether it lives."""
-        home = self._home(actor)
-        if home is None or home not in self._members:
-            then(0, _out_of_reach(actor) if home is None else None)
+    def ask(self, actor: ActorId, callback: Then) -> None:
+        """Ask the actor's owner node whether the actor is alive."""
+        owner_node = self._home(actor)
+        if owner_node is None or owner_node not in self._members:
+            callback(0, _out_of_reach(actor) if owner_node is None else None)
             return
         self._last += 1
-        self._asked[self._last] = actor, home, then
-        self._members.send(home, peer_messages.ACTOR_ASKED, self._last, actor)
+        self._asked[self._last] = actor, owner_node, callback
+        self._members.send(owner_node, peer_messages.ACTOR_ASKED, self._last, actor)
 
-    def said(self, home: NodeId, question: int, lives: int, refusal: str) -> None:
-        """ACTOR_SAID."""
-        asked = self._asked.get(question)
-        if asked is None or asked[1] != home:
-            return  # Its link had ended meanwhile: who asked has been told.
-        actor, _home, then = self._asked.pop(question)
-        error = errors.ActorUnavailableError(refusal, actor_id=actor.hex()) if refusal else None
-        then(lives, error)
+    def said(self, owner_node: NodeId, request: int, incarnations: int, error_text: str) -> None:
+        """Handle ACTOR_SAID."""
+        pending = self._asked.get(request)
+        if pending is None or pending[1] != owner_node:
+            return  # The link was lost meanwhile, and the callback has already been called.
+        actor, _owner_node, callback = self._asked.pop(request)
+        error = (
+            errors.ActorUnavailableError(error_text, actor_id=actor.hex()) if error_text else None
+        )
+        callback(incarnations, error)
 
     def node_lost(self, node: NodeId) -> None:
-        """Nobody answers any more: an actor without a home is dead with it."""
-        for question, (actor, home, then) in list(self._asked.items()):
-            if home == node:
-                del self._asked[question]
-                then(0, None if self._home(actor) == b"" else _out_of_reach(actor))
+        """Fail the queries to a lost node. An actor without a successor is reported as dead."""
+        for request, (actor, owner_node, callback) in list(self._asked.items()):
+            if owner_node == node:
+                del self._asked[request]
+                callback(0, None if self._home(actor) == b"" else _out_of_reach(actor))
 
 
 def _out_of_reach(actor: ActorId) -> Exception:
     text = (
-        f"the home of actor {actor.hex()} can't be reached now: nobody else knows whether the actor"
-        " lives; try again"
+        f"the owner node of actor {actor.hex()} can't be reached now, and no other node"
+        " knows whether the actor is alive; try again"
     )
     return errors.ActorUnavailableError(
-        text, actor_id=actor.hex(), reason="its home is out of reach"
+        text, actor_id=actor.hex(), reason="its owner node is unreachable"
     )

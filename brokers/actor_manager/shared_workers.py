@@ -1,8 +1,7 @@
-"""Workers that many actors share: which one an actor enters, and when there is to be one more.
+"""Assigns actors with isolation="shared" to workers.
 
-What    SharedHosts has a few workers for each kind of actor, and lets actors take turns over them.
-        Those with a journal have workers of their own, and begin each life on the node that has it.
-Never   starts an actor, or asks the scheduler for a worker: the dispatcher does.
+Each kind of actor gets a few workers, which are filled round robin. Actors with a journal do not
+share a worker with actors that have none, and they restart on the node that has their journal.
 """
 
 from __future__ import annotations
@@ -17,86 +16,88 @@ from ..processes.jobs import Environment, job_of
 
 @frozen
 class HostKind:
-    """What actors that share a worker have in common."""
+    """The properties that actors must have in common to share a worker."""
 
     env: Environment
-    """Job and variables."""
+    """The job and the environment variables."""
     is_journaled: bool
-    """They find their process as they have left it, so nothing else may run there."""
+    """Journaled actors must find their process as they left it, so no other actor may run in it."""
     node: NodeId = b""
-    """Where the worker is; of an actor, where it has to be, b"" for anywhere."""
+    """For a worker, its node. For an actor, the node that it requires, or b"" for any node."""
 
     def takes(self, actor: HostKind) -> bool:
-        """Return whether an actor of that kind may enter."""
-        alike = self.env == actor.env and self.is_journaled == actor.is_journaled
-        return alike and actor.node in (b"", self.node)
+        """Return whether an actor of the given kind may join a worker of this kind."""
+        matches = self.env == actor.env and self.is_journaled == actor.is_journaled
+        return matches and actor.node in (b"", self.node)
 
 
 class SharedHosts:
-    """Those of one node's actors.
+    """The shared workers of one node's actors.
 
     Args:
-        count_max: workers for actors of one kind.
-        claim: asks for a worker, in the name of an actor.
+        count_max: the number of workers for each kind.
+        request_worker: requests a worker under the id of an actor.
     """
 
-    def __init__(self, count_max: int, claim: Callable[[ActorId, HostKind], None]) -> None:
+    def __init__(self, count_max: int, request_worker: Callable[[ActorId, HostKind], None]) -> None:
         self.count_max = max(1, count_max)
-        self._claim = claim
+        self._claim = request_worker
         self.kinds: dict[ProcessId, HostKind] = {}
-        """By worker."""
+        """The kind of each worker."""
         self.claimed: dict[ActorId, HostKind] = {}
-        """By the actor in whose name one more is claimed."""
+        """The pending worker requests, by the actor whose id each one bears."""
         self.waiting: dict[ActorId, HostKind] = {}
         self._next = 0
 
     def seek(self, actor: ActorId, kind: HostKind) -> ProcessId | None:
-        """Return the worker that an actor is to enter; None: it waits for one."""
-        hosts = [host for host, its in self.kinds.items() if its.takes(kind)]
-        claimed = sum(its.takes(kind) for its in self.claimed.values())
-        # One claim an actor: it names it.
-        if len(hosts) + claimed < self.count_max and actor not in self.claimed:
+        """Return the worker for an actor, or None if the actor must wait for a new one."""
+        workers = [worker for worker, worker_kind in self.kinds.items() if worker_kind.takes(kind)]
+        requested = sum(worker_kind.takes(kind) for worker_kind in self.claimed.values())
+        # The actor id identifies the request, so each actor can have only one.
+        if len(workers) + requested < self.count_max and actor not in self.claimed:
             self.claimed[actor] = self.waiting[actor] = kind
             self._claim(actor, kind)
             return None
-        if not hosts:
+        if not workers:
             self.waiting[actor] = kind
             return None
         self._next += 1
-        return hosts[self._next % len(hosts)]
+        return workers[self._next % len(workers)]
 
-    def arrived(self, claimant: ActorId, worker: ProcessId) -> list[ActorId] | None:
-        """A claim is served: return who enters that worker now; None: it was for no host.
+    def arrived(self, requester: ActorId, worker: ProcessId) -> list[ActorId] | None:
+        """Add the worker for a request, and return the actors that join it now.
 
-        Who has claimed it may have entered another one before.
+        The requesting actor may have joined another worker meanwhile. Returns None if the request
+        was not for a shared worker.
         """
-        kind = self.claimed.pop(claimant, None)
+        kind = self.claimed.pop(requester, None)
         if kind is None:
             return None
         kind = HostKind(kind.env, kind.is_journaled, node_of(worker))
         self.kinds[worker] = kind
-        enter = [actor for actor, its in self.waiting.items() if kind.takes(its)]
-        for actor in enter:
+        joining = [actor for actor, actor_kind in self.waiting.items() if kind.takes(actor_kind)]
+        for actor in joining:
             del self.waiting[actor]
-        return enter
+        return joining
 
-    def claim_lost(self, claimant: ActorId) -> list[ActorId] | None:
-        """No worker comes: return who is to seek again; None: the claim was for no host.
+    def claim_lost(self, requester: ActorId) -> list[ActorId] | None:
+        """Drop a failed request, and return the actors that must look for a worker again.
 
-        It would have served all who wait, even if who has claimed it is gone.
+        All waiting actors relied on the request, even if the requesting actor is gone. Returns None
+        if the request was not for a shared worker.
         """
-        if self.claimed.pop(claimant, None) is None:
+        if self.claimed.pop(requester, None) is None:
             return None
-        again = [actor for actor in self.waiting if actor not in self.claimed]
-        for actor in again:
+        retrying = [actor for actor in self.waiting if actor not in self.claimed]
+        for actor in retrying:
             del self.waiting[actor]
-        return again
+        return retrying
 
     def ended(self, actor: ActorId) -> bool:
-        """An actor waits no more; returns whether others count on a claim in its name."""
+        """Stop an actor's wait. Return whether other actors rely on a request under its id."""
         self.waiting.pop(actor, None)
         return actor in self.claimed
 
     def without_job(self, jobs: set[str]) -> list[ProcessId]:
-        """Return the workers whose job is none of these."""
+        """Return the workers that belong to none of these jobs."""
         return [worker for worker, kind in self.kinds.items() if job_of(kind.env) not in jobs]

@@ -1,10 +1,9 @@
-"""Actors that outlive their home: what its successor needs of each, kept there as it changes.
+"""Replicates the actors that are to outlive their owner node to that node's successor.
 
-What    A home tells its successor how each such actor was made, which life it is in, and where its
-        journal lies (ACTOR_KEPT), or that it is over (ACTOR_OVER). When the home is dead the
-        successor takes these actors on: taken() has them.
-Never   starts an actor; decides who succeeds whom (the GCS does).
-Spec    docs/explanation/recovery.md, "When its home is lost".
+These are detached actors and actors with survives="node", if they have restarts left. After every
+change the owner node sends the actor's spec, incarnation, worker and journal location (ACTOR_KEPT),
+or says that the actor no longer qualifies (ACTOR_OVER). In a failover the successor takes the
+actors over from these replicas (brokers/failover/actors.py).
 """
 
 from __future__ import annotations
@@ -21,15 +20,16 @@ from ..processes.outbox import Outbox
 from .manager import ALIVE, Actor
 
 Job = dict[str, Any]
-"""What a worker of a job must know of it."""
+"""The details that a worker needs about its job."""
 
 
 class Inheritance:
-    """What one node leaves to its successor, and what it keeps of others.
+    """The actors that this node replicates to its successor, and its replicas of other nodes'
+    actors.
 
     Args:
-        job_of: returns what is known of a job (in hex).
-        pid_of: returns that of a worker, of whichever node.
+        job_of: returns the details of a job, given its id in hex.
+        pid_of: returns the pid of a local or remote worker.
     """
 
     def __init__(
@@ -40,26 +40,26 @@ class Inheritance:
         self._job_of = job_of
         self._pid_of = pid_of
         self.successor: NodeId = b""
-        """Of this node; b"": there is none, or nobody knows."""
+        """This node's successor, or b"" if it has none or none is known."""
         self.left: set[ActorId] = set()
-        """Actors that the successor knows of."""
+        """The actors that the successor has a replica of."""
         self.kept: dict[NodeId, dict[ActorId, tuple[Actor, Job | None]]] = {}
-        """By the home that has told of them."""
+        """The replicas of other nodes' actors, by owner node."""
         self.pids: dict[ProcessId, int] = {}
-        """Of the workers that these may live on in."""
+        """The pids of the workers in which those actors may keep running."""
         self.outbox: Outbox[Never] = Outbox()
 
-    # -- a home ------------------------------------------------------------------------------------
+    # -- as the owner node -----------------------------------------------------------------------
 
     def named(self, successor: NodeId, actors: Iterable[Actor]) -> None:
-        """There is another successor, or none; or the link to it was cut: it is told all anew."""
+        """Set the successor, or reset it after a lost link, and send it all actors again."""
         self.successor = successor
         self.left.clear()
         for actor in actors:
             self.changed(actor)
 
     def changed(self, actor: Actor) -> None:
-        """An actor of this node has another life, place or number of restarts."""
+        """Replicate an actor whose incarnation, worker or remaining restarts have changed."""
         if not actor.outlives_home:
             self.ended(actor.actor)
         elif self.successor:
@@ -80,39 +80,39 @@ class Inheritance:
                 self._job_of(actor.details["env"][JOB_VARIABLE]),
             )
 
-    def ended(self, identity: ActorId) -> None:
-        """An actor of this node is dead, or has no other life."""
-        if identity in self.left:
-            self.left.discard(identity)
-            self.outbox.send(self.successor, ACTOR_OVER, identity)
+    def ended(self, actor_id: ActorId) -> None:
+        """Delete the replica of an actor that is dead or can no longer restart."""
+        if actor_id in self.left:
+            self.left.discard(actor_id)
+            self.outbox.send(self.successor, ACTOR_OVER, actor_id)
 
-    # -- its successor -----------------------------------------------------------------------------
+    # -- as the successor ------------------------------------------------------------------------
 
     def node_joined(self, node: NodeId) -> None:
-        """A node is there, perhaps again: it tells all anew."""
+        """Drop the replicas of a node that has reconnected. It will send them all again."""
         self.kept.pop(node, None)
 
     def keep(
         self,
-        home: NodeId,
-        identity: ActorId,
+        owner_node: NodeId,
+        actor_id: ActorId,
         owner: ProcessId,
         class_id: bytes,
         details: ActorSpec,
         arguments: bytes,
-        *life: Any,
+        *state: Any,
     ) -> Actor | None:
-        """ACTOR_KEPT; returns what was kept of it before."""
-        actor = Actor(identity, owner, class_id, details, arguments)
-        actor.incarnation, actor.restarts_left, place, actor.journal_at, job = life
+        """Handle ACTOR_KEPT: store a replica, and return the one that it replaces."""
+        actor = Actor(actor_id, owner, class_id, details, arguments)
+        actor.incarnation, actor.restarts_left, place, actor.journal_at, job = state
         if place is not None:
             worker, pid = place
             actor.worker, actor.state = worker, ALIVE
             self.pids[worker] = pid
         actor.watchers.clear()
-        kept = self.kept.setdefault(home, {})
-        before = kept.get(identity)
-        kept[identity] = actor, job
+        replicas = self.kept.setdefault(owner_node, {})
+        before = replicas.get(actor_id)
+        replicas[actor_id] = actor, job
         return None if before is None else self._forgot(before[0], actor.worker)
 
     def _forgot(self, actor: Actor, worker: ProcessId | None = None) -> Actor:
@@ -120,22 +120,22 @@ class Inheritance:
             self.pids.pop(actor.worker, None)
         return actor
 
-    def over(self, home: NodeId, identity: ActorId) -> Actor | None:
-        """ACTOR_OVER; returns what was kept of it."""
-        kept = self.kept.get(home, {}).pop(identity, None)
-        return None if kept is None else self._forgot(kept[0])
+    def over(self, owner_node: NodeId, actor_id: ActorId) -> Actor | None:
+        """Handle ACTOR_OVER: remove and return a replica."""
+        replica = self.kept.get(owner_node, {}).pop(actor_id, None)
+        return None if replica is None else self._forgot(replica[0])
 
-    def taken(self, home: NodeId) -> list[tuple[Actor, Job | None]]:
-        """Return the actors of a dead home in the order of their ids, and keep them no more."""
-        kept = self.kept.pop(home, {})
-        return [kept[identity] for identity in sorted(kept)]
+    def taken(self, owner_node: NodeId) -> list[tuple[Actor, Job | None]]:
+        """Remove and return the replicas of a dead node's actors, sorted by id."""
+        replicas = self.kept.pop(owner_node, {})
+        return [replicas[actor_id] for actor_id in sorted(replicas)]
 
 
 def _worker_of(actor: Actor) -> ProcessId | None:
-    """Return the worker in which an actor may live on under another home; None: it begins anew.
+    """Return the worker in which an actor can keep running through a failover, or None.
 
-    Of one that shares its worker nobody else could say whether it lives there still, and a
-    placement group may end with its home.
+    An actor in a shared worker must restart, because no other node could tell whether it is still
+    there. So must an actor in a placement group, which may end with the owner node.
     """
     if actor.state != ALIVE or actor.shared or actor.group:
         return None

@@ -1,9 +1,8 @@
-"""Ends of actors that are under way: who looks at an actor then waits for what becomes of it.
+"""Defers replies about an actor until its termination is complete.
 
-What    when_settled() says in which life an actor is, as soon as no end is under way: neither of
-        its present life nor, where it is dead, of its claim to its name.
-Never   decides that an actor ends (brokers/actor_manager/manager.py), or keeps anybody waiting in
-        silence.
+kill() and lookups by name must not observe a half-dead actor. They wait until the current
+incarnation has stopped and, if the actor is dead, until its name has been released. Every wait has
+a timeout.
 """
 
 from __future__ import annotations
@@ -17,13 +16,13 @@ from zray.protocol.ids import ActorId
 from .manager import Dispatcher
 
 ENDS_S = 30.0
-"""An end that takes longer is an error for those who wait for it."""
+"""The waiters get an error if a termination takes longer than this."""
 BUSY_S = 1.0
-"""A program that has served an actor has so long to say that it begins no more calls of it."""
+"""The time that a program has to confirm the kill of an actor that it serves."""
 
 Then = Callable[[int, Exception | None], None]
-"""Called once with (how many lives the actor has had with the present one, or 0: it is dead, None)
-or (0, error)."""
+"""Called once, with (the number of incarnations so far, None), with (0, None) if the actor is dead,
+or with (0, error)."""
 
 
 @define
@@ -33,61 +32,57 @@ class _Waiter:
 
 
 class ActorEnds:
-    """The ends that somebody waits for.
+    """The callbacks that wait for the termination of actors."""
 
-    Args:
-        dispatcher: which has the actors.
-    """
-
-    def __init__(self, dispatcher: Dispatcher) -> None:
-        self._dispatcher = dispatcher
+    def __init__(self, actor_manager: Dispatcher) -> None:
+        self._dispatcher = actor_manager
         self._waiting: dict[ActorId, list[_Waiter]] = {}
         self._changed: set[ActorId] = set()
 
-    def when_settled(self, actor: ActorId, now: float, then: Then) -> None:
-        """Call now, or when the end that is under way is over."""
+    def when_settled(self, actor: ActorId, now: float, callback: Then) -> None:
+        """Call back now, or after the termination that is in progress."""
         if self._dispatcher.is_ending(actor):
-            self._waiting.setdefault(actor, []).append(_Waiter(now + ENDS_S, then))
+            self._waiting.setdefault(actor, []).append(_Waiter(now + ENDS_S, callback))
         else:
-            then(self._lives(actor), None)
+            callback(self._lives(actor), None)
 
-    def when_told(self, actor: ActorId, now: float, then: Then) -> None:
-        """Call when no end is under way, and who watches the actor has been told of the last one.
+    def when_told(self, actor: ActorId, now: float, callback: Then) -> None:
+        """Like when_settled(), but call back only after the watchers have been notified.
 
-        Who is answered may have another process call the actor a moment later.
+        The process that gets the reply may have another process call the actor a moment later.
         """
-        self._waiting.setdefault(actor, []).append(_Waiter(now + ENDS_S, then))
+        self._waiting.setdefault(actor, []).append(_Waiter(now + ENDS_S, callback))
         self._changed.add(actor)
 
-    def _lives(self, identity: ActorId) -> int:
-        actor = self._dispatcher.actors.get(identity)
+    def _lives(self, actor_id: ActorId) -> int:
+        actor = self._dispatcher.actors.get(actor_id)
         return 0 if actor is None else actor.incarnation + 1
 
     def changed(self, actor: ActorId) -> None:
-        """An actor is in another state, or its name is free: serve() looks whether all is over."""
+        """Have serve() check an actor whose state has changed."""
         if actor in self._waiting:
             self._changed.add(actor)
 
     def name_is_free(self, actor: ActorId) -> None:
-        """A dead actor is not found by its name any more."""
+        """Record that a dead actor's name has been released."""
         self._dispatcher.name_is_free(actor)
         self.changed(actor)
 
     def serve(self) -> bool:
-        """Answer those whose wait is over; returns whether there were any."""
+        """Call the callbacks whose wait has ended. Return whether there were any."""
         changed, self._changed = self._changed, set()
-        over = [actor for actor in sorted(changed) if not self._dispatcher.is_ending(actor)]
-        for actor in over:
-            lives = self._lives(actor)
+        settled = [actor for actor in sorted(changed) if not self._dispatcher.is_ending(actor)]
+        for actor in settled:
+            incarnations = self._lives(actor)
             for waiter in self._waiting.pop(actor):
-                waiter.then(lives, None)
-        return bool(over)
+                waiter.then(incarnations, None)
+        return bool(settled)
 
     def sweep(self, now: float) -> None:
-        """Tell those who have waited too long."""
+        """Fail the waits that have timed out."""
         for actor, waiters in list(self._waiting.items()):
             if waiters[0].until - ENDS_S + BUSY_S <= now and self._dispatcher.excuse(actor):
-                continue  # They are told when the news of it has left.
+                continue  # The waiters are called after the notifications have been sent.
             late = [waiter for waiter in waiters if waiter.until <= now]
             if not late:
                 continue
@@ -95,15 +90,17 @@ class ActorEnds:
             if not self._waiting[actor]:
                 del self._waiting[actor]
             text = (
-                f"actor {actor.hex()} is about to end, and has not in {ENDS_S:.0f} s: what it was"
-                " sent before still runs, or its node is out of reach; try again"
+                f"actor {actor.hex()} is about to end, and has not in {ENDS_S:.0f} s: its"
+                " earlier calls are still running, or its node is unreachable; try again"
             )
             for waiter in late:
                 error = ActorUnavailableError(text, actor_id=actor.hex(), reason="it is ending")
                 waiter.then(0, error)
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is broken."""
         for actor, waiters in self._waiting.items():
             assert waiters
-            assert actor in self._changed or self._dispatcher.is_ending(actor), "waits for nothing"
+            assert actor in self._changed or self._dispatcher.is_ending(actor), (
+                "a wait has no termination"
+            )

@@ -1,20 +1,19 @@
-"""Other nodes: who is a member, who may say what, and what is passed on between processes.
+"""The other nodes: membership, validation of their messages, and relaying between processes.
 
-What    The links themselves, their keys and their sockets are zray/net/peer_dealers.py.
-Never   obeys a message: that falls to the room whose subject it is.
+The peer links themselves, with their keys and sockets, are in zray/net/peer_dealers.py and
+zray/net/peer_router.py. Messages are dispatched in brokers/handlers/peer_messages.py.
 
 Files (P = pure state machine, S = does I/O):
-
-    members.py            S  who is there, and the way to each
-    membership.py         P  who is a member: the GCS's table, the links, this node's own lease
-    successors.py         P  who answers for the ids of a node that may be dead
-    deferred_messages.py  P  what successors say before this node knows of their office
-    rejections.py         S  who is not let in, by us or by others, and why
-    acl_sync.py           S  which keys count, told from the head to all
-    validation.py         P  what another node, or the node of a driver elsewhere, may say to this
-    authorization.py      P  what processes of clients and gateways may say to processes here; to a
-    relay.py              S  what processes of two nodes say to each other, passed on
-    lineage_barrier.py    P  what waits until the lineage behind its references is copied
-    backpressure.py       P  which processes here do not keep up, and who was told
-    gateway_calls.py      S  what gateways' processes say, opened before it is brought on
+    members.py            S  the linked nodes, and sending to them
+    membership.py         P  follows the GCS node table and this node's own lease
+    successors.py         P  resolves the owner node of an id across failovers
+    deferred_messages.py  P  buffers a successor's messages until the GCS confirms the failover
+    rejections.py         S  rejected handshakes in both directions, and banned peers
+    acl_sync.py           S  distributes the key list to clients and gateways
+    validation.py         P  validates and authorizes the messages of other nodes
+    authorization.py      P  restricts what the processes of clients and gateways may send
+    relay.py              S  relays messages between the processes of two nodes
+    lineage_barrier.py    P  holds messages back until their references' lineage is replicated
+    backpressure.py       P  backpressure on remote callers of a slow local process
+    gateway_calls.py      S  reassembles and inspects a gateway's messages before relaying them
 """

@@ -1,10 +1,11 @@
-"""Which keys count, told to those who don't read it in the GCS; and who was seen with which key.
+"""Distributes the list of authorized keys to the peers that do not read it from the GCS.
 
-What    Nodes follow the list in the GCS (brokers/gcs_client/acl.py). Authorities send it to
-        the nodes of drivers and gateways that are linked to them, at once when it has changed and
-        to each that joins; who gets a newer one keeps it. Who dials a node learns here which key
-        that node was last seen with.
-Never   changes the list; takes one from who is no authority.
+Full nodes watch the list in the GCS (brokers/gcs_client/acl.py). A node that is an authority sends
+it to each linked client and gateway, when the peer joins and whenever the list changes. The
+receiver accepts a newer version, and only from an authority.
+
+This module also remembers the key that was last seen at each address, so that a node knows which
+key to expect when it dials.
 """
 
 from __future__ import annotations
@@ -26,14 +27,12 @@ _ADDRESSES_MAX = 10_000
 
 
 class RosterSharing:
-    """The list of keys as one node tells and hears of it.
+    """Sends and receives the key list for one node.
 
     Args:
-        members: the other nodes, and the links to them.
-        inbox: that of this node's links.
-        keys: this node's; None: the cluster has none, and nothing is told.
-        role: of this node.
-        key_role: of the key that this node shows.
+        keys: this node's keys, or None if the cluster has none. Nothing is sent then.
+        role: this node's role.
+        key_role: the role of the key that this node presents.
     """
 
     def __init__(
@@ -53,24 +52,25 @@ class RosterSharing:
         self._told = 0 if keys is None else keys.roster.version
         self._shown: OrderedDict[str, bytes] = OrderedDict()
         self.trouble = ""
-        """Why keys can't be read now; nobody new is let in while they can't."""
+        """The reason why the keys cannot be read, or "". No new peer is admitted meanwhile."""
 
-    # -- telling ---------------------------------------------------------------------------------
+    # -- distribution ----------------------------------------------------------------------------
 
     def serve(self) -> None:
-        """Tell all, where the list is another one than they were told; free of cost otherwise.
+        """Send the list to all peers if it has changed. This is cheap otherwise.
 
-        Whoever has just joined with a new key is about to dial them.
+        It runs in every iteration, because a node that has just joined with a new key is about to
+        dial those peers.
         """
         keys = self._keys
         if keys is None or keys.roster.version == self._told or keys.changes:
-            return  # What is changed here and nowhere else may get another version.
+            return  # Local changes that the GCS has not accepted may still get another version.
         self._told = keys.roster.version
         for member in list(self._members.values()):
             self.joined(member)
 
     def joined(self, member: Member) -> None:
-        """Tell the node of a driver or a gateway that has joined."""
+        """Send the list to a member if it is a client or a gateway."""
         keys = self._keys
         if keys is None or not keys.is_authority or self._role is not Role.NODE:
             return
@@ -82,19 +82,20 @@ class RosterSharing:
         self._members.send(member.node, peer_messages.ROSTER, roster.plain())
 
     def heard(self, sender: Sender, plain: Any) -> None:
-        """ROSTER: take it where it is newer.
+        """Handle ROSTER: accept the list if it is newer.
 
-        Raises BreachError where it is not the sender's to change, SecurityError where it is no list
-        of this cluster.
+        Raises BreachError if the sender may not change the list, and SecurityError if the list
+        belongs to another cluster.
         """
         keys = self._keys
         is_authority = self.is_authority(sender.key)
         if keys is None or (not is_authority and self._role is Role.NODE):
-            raise BreachError("ROSTER of who may not change the list of keys")
+            raise BreachError("ROSTER from a peer that may not change the list of keys")
         if self._key_role is not Role.NODE and Role.NODE in keys.roles:
-            return  # The folder is a node's as well, which has the whole list.
+            return  # A full node shares this key directory and keeps the complete list there.
         if not is_authority:
-            # It may have become one since these keys were made, and nobody who was one lives.
+            # This need not be a breach: the sender may have become an authority after these keys
+            # were made, and all earlier authorities may be gone.
             print(
                 f"the list of keys stays as it is: {sender.address} may not change it", flush=True
             )
@@ -102,28 +103,28 @@ class RosterSharing:
             print(f"version {keys.roster.version} of the list of keys is in force", flush=True)
 
     def is_authority(self, key: bytes) -> bool:
-        """Return whether who holds a key may change the list."""
+        """Return whether the holder of a key may change the list."""
         keys = self._keys
         return keys is None or keys.member_of(key) in keys.roster.authorities
 
-    # -- some times a second ---------------------------------------------------------------------
+    # -- reloading -------------------------------------------------------------------------------
 
     def sweep(self) -> None:
-        """Read changed keys, and end what is open by right of keys that were revoked."""
+        """Reload changed keys, and close the connections of revoked keys."""
         try:
             self._inbox.sweep()
         except errors.SecurityError as error:
             if str(error) != self.trouble:
-                print(f"nobody new is let in: {error}", flush=True)
+                print(f"no new peer is let in: {error}", flush=True)
             self.trouble = str(error)
         else:
             self.trouble = ""
         self._members.links.sweep()
 
-    # -- which key to expect ---------------------------------------------------------------------
+    # -- expected keys ---------------------------------------------------------------------------
 
     def shows(self, address: str, key: bytes) -> None:
-        """A node at this address was seen with this key, or has said that it shows it."""
+        """Record the key that the node at an address has presented or announced."""
         if self._keys is not None and key:
             self._shown.pop(address, None)
             self._shown[address] = key
@@ -131,14 +132,14 @@ class RosterSharing:
                 self._shown.popitem(last=False)
 
     def expected_at(self, address: str) -> list[bytes]:
-        """Return by which key a node at this address is known; none: it may be any node."""
+        """Return the key expected at an address. An empty list admits any node's key."""
         key = self._shown.get(address)
         return [] if key is None else [key]
 
     def members_at(self, addresses: Collection[str]) -> set[str]:
-        """Return whose nodes are at these addresses; none where one of them is not known."""
+        """Return the names of the members at these addresses, or none if any of them is unknown."""
         keys = self._keys
         if keys is None or not all(address in self._shown for address in addresses):
             return set()
-        found = {keys.member_of(self._shown[address]) for address in addresses}
-        return set() if "" in found else found
+        names = {keys.member_of(self._shown[address]) for address in addresses}
+        return set() if "" in names else names

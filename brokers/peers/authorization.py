@@ -1,10 +1,8 @@
-"""What processes of clients and gateways may say to those of others: looked at on its way.
+"""Restricts what the processes of clients and gateways may send to other processes.
 
-What    A client brings on what its own processes say. Of a gateway's processes only calls of actors
-        are brought on, whose arguments are data (zray/serialization/safe_codec.py): a pickle is
-        code. refused_calls() finds those that are not, so that their callers hear why.
-Never   unpickles; sends; looks at what a node says (validation.py).
-Spec    docs/explanation/threat-model.md, "Roles".
+A client or gateway may relay only messages of its own processes. A gateway's processes may only
+call actors, and the arguments must be plain data (zray/serialization/safe_codec.py), because a
+pickle is code. These checks never unpickle anything. See docs/explanation/threat-model.md.
 """
 
 from __future__ import annotations
@@ -29,19 +27,20 @@ from zray.protocol.roles import Role
 from .validation import RoleError
 
 _SAFE_METHODS = ("__call__", "__ray_ready__")
-"""Of those that begin with two underscores: the others reach into the instance."""
+"""The dunder methods that a gateway may call. The others give access to the instance's internals.
+"""
 _SAFE_OPTIONS = frozenset(("name", "backlog", "retries"))
-"""Of a call: retry_exceptions would be pickled classes."""
+"""The call options that a gateway may set. retry_exceptions would contain pickled classes."""
 _RETURNS_MAX = 1 << 16
 
 
 @dataclass(slots=True)
 class RefusedCalls:
-    """Calls of a gateway that are not brought on.
+    """The calls of a gateway that are not relayed.
 
     Args:
-        numbers: of all their returns.
-        reason: why, for people.
+        numbers: the numbers of all their return values.
+        reason: the explanation for the caller.
     """
 
     numbers: list[int] = field(default_factory=list)
@@ -49,25 +48,27 @@ class RefusedCalls:
 
 
 def check_sources(role: Role, peer: NodeId, sealed: Sequence[bytes | memoryview]) -> None:
-    """Raise RoleError where an envelope is not of a process of the node that brings it."""
+    """Raise RoleError unless every envelope comes from a process of the sending node."""
     try:
         for envelope in sealed:
             check_envelope(envelope, peer[:NODE_PREFIX_BYTES])
     except RemoteProtocolError as error:
-        raise RoleError(f"a {role} may send only what its own processes say: {error}") from None
+        raise RoleError(
+            f"a {role} may relay only the messages of its own processes: {error}"
+        ) from None
 
 
 # -- gateways --------------------------------------------------------------------------------------
 
 
 def refused_calls(payloads: Sequence[Any]) -> RefusedCalls | None:
-    """Look at what a process of a gateway says to another one; None: it is brought on.
+    """Inspect a message from a gateway's process. Return None if it may be relayed.
 
     Args:
-        payloads: of RELAY: the header of the inner message, and its own payloads.
+        payloads: the header of the inner message, followed by its payloads.
 
-    Raises RoleError for all that is neither a call nor part of one, which a driver of this release
-    does not send.
+    Raises RoleError unless the message is a call or a CONSUMED. A gateway of this release sends
+    nothing else.
     """
     inner = frames.unpack(bytes(payloads[0])) if payloads else [0, None]
     kind = inner[frames.KIND]
@@ -78,14 +79,14 @@ def refused_calls(payloads: Sequence[Any]) -> RefusedCalls | None:
         raise RoleError(f"message {kind!r} of a process of a gateway: it may call actors")
     rows, incarnation = inner[frames.FIELDS]
     if type(rows) is not list or not rows:
-        raise RoleError("calls of a gateway that are no list")
+        raise RoleError("a gateway's calls are not a list")
     if type(incarnation) is not int:
-        raise RoleError("calls of a gateway to a life of their actor that is no number")
+        raise RoleError("a gateway's calls have a malformed incarnation")
     refused = RefusedCalls()
     for row in rows:
         number, returns, reason = _look(row)
         refused.reason = refused.reason or reason
-        # All of them: the others were made before or after it, and are to come in that order.
+        # Refuse all calls of the message, because they must run in order.
         refused.numbers += [return_number(number, index) for index in range(max(1, returns))]
     return refused if refused.reason else None
 
@@ -97,7 +98,7 @@ def _check_consumed(inner: Sequence[Any]) -> None:
 
 
 def _look(row: Any) -> tuple[int, int, str]:
-    """Return (number, returns, why it is refused or "") of one call."""
+    """Return one call's number, its number of returns, and the reason to refuse it or ""."""
     if type(row) is not list or len(row) != 5:
         raise RoleError("a call of a gateway with malformed fields")
     actor, number, method, returns, arguments = row
@@ -120,7 +121,7 @@ def _look(row: Any) -> tuple[int, int, str]:
 
 
 def _method_name(method: Any) -> str:
-    """Return the name in a method's wire name: "name@group", or packed with options."""
+    """Extract the method name from its wire form: "name@group", or packed with options."""
     if type(method) is bytes:
         try:
             name, group, options = unpackb(method)

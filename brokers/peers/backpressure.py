@@ -1,10 +1,8 @@
-"""Processes of this node that do not keep up with what those of other nodes say to them.
+"""Backpressure on the remote callers of a local process that does not keep up.
 
-What    A pure machine: where much waits for a process, whoever calls it from elsewhere is told to
-        hold its calls back, and told again when the process has caught up. So calls wait where
-        they were made.
-Never   drops a message. Ends a process but where a sender goes on without end, against its word.
-Spec    docs/explanation/guarantees.md, "Overload".
+If the process's backlog passes the high-water mark, each remote caller is told to pause. When the
+backlog has fallen to the low-water mark, they are told to resume. So calls wait at their callers.
+No message is dropped; the process is ended only if a node keeps sending far beyond the limit.
 """
 
 from __future__ import annotations
@@ -18,49 +16,50 @@ from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
 from zray.protocol.relay import kind_of, source_of
 
 BEHIND_BYTES = 32 * 1024 * 1024
-"""So much waits for a process that its callers are told."""
+"""The backlog at which callers are told to pause."""
 _CAUGHT_UP_BYTES = 8 * 1024 * 1024
 _NODE_BYTES_MAX = 2 * ACTOR_BACKLOG_BYTES_MAX
-"""From one node to a process that is behind. A caller with half of it unanswered gets an error
-where it calls, so whoever sends more has done worse than not to hear us."""
+"""The most that one node may send to a process that is behind. A caller gets an error once half of
+this is unanswered, so more cannot be explained by a late pause message."""
 _EACH_BYTES = 256
-"""For what is remembered of a caller."""
+"""The overhead charged for each message, to cover the state kept about its caller."""
 
 
 class _Backlog:
-    """What came for a process since it is behind."""
+    """The traffic to a process since it fell behind."""
 
     __slots__ = ("nbytes", "told")
 
     def __init__(self) -> None:
         self.told: dict[ProcessId, None] = {}
-        """Callers that hold their calls back."""
+        """The callers that have been told to pause."""
         self.nbytes: Counter[bytes] = Counter()
-        """By node: its processes may be as many as it says."""
+        """The bytes received from each node. A limit per process would not work, because a node can
+        claim any number of processes."""
 
 
 class Backlogs:
-    """Who is behind, and who was told.
+    """The local processes that are behind, and their paused callers.
 
     Args:
-        nbytes: returns what waits for a process.
-        tell: called with a process elsewhere, one of ours, and whether that is behind.
-        end: called with a process of ours for which there is no room.
+        nbytes: returns the size of a process's backlog.
+        notify: called with a remote caller, a local process, and whether that process is behind.
+        end: called with a local process whose backlog exceeds the limit.
     """
 
     def __init__(
         self,
         nbytes: Callable[[ProcessId], int],
-        tell: Callable[[ProcessId, ProcessId, bool], object],
+        notify: Callable[[ProcessId, ProcessId, bool], object],
         end: Callable[[ProcessId], None],
     ) -> None:
         self._nbytes = nbytes
-        self._tell = tell
+        self._tell = notify
         self._end = end
         self.behind: dict[ProcessId, _Backlog] = {}
 
     def grew(self, process: ProcessId, sealed: Sequence[bytes | memoryview]) -> None:
-        """More than BEHIND_BYTES wait for a process, these envelopes last."""
+        """Account for envelopes that were added to a backlog above HIGH_WATER_BYTES."""
         backlog = self.behind.get(process) or self.behind.setdefault(process, _Backlog())
         for envelope in sealed:
             source = source_of(envelope)
@@ -75,7 +74,7 @@ class Backlogs:
                 return
 
     def look(self) -> None:
-        """See who has caught up, or is gone. Some times a second while anybody is behind."""
+        """Resume the callers of processes that have caught up or died."""
         for process, backlog in list(self.behind.items()):
             if self._nbytes(process) <= _CAUGHT_UP_BYTES:
                 del self.behind[process]

@@ -1,10 +1,9 @@
-"""What a successor says before this node knows of its office.
+"""Buffers the messages of a successor until the GCS confirms the failover.
 
-What    The GCS tells each node by itself who has the books of a dead one. So a successor may speak
-        in that one's name before we have heard of it. Then this message, and all behind it, waits
-        until we have read the table of nodes as it is now; after that it is judged like any other.
-Never   believes what a node says of its own office.
-Spec    docs/explanation/threat-model.md, "What members say".
+Nodes learn of a failover independently, so a successor may act for a dead node before this node
+knows of it. Such a message, and every later one from the same sender, waits until this node has
+caught up with the GCS node table. It is then validated like any other message. A node's own claim
+to be a successor is never trusted; see docs/explanation/threat-model.md.
 """
 
 from __future__ import annotations
@@ -16,81 +15,83 @@ from zray._records import define
 from zray.protocol.ids import NodeId
 
 _BYTES_MAX = 64 << 20
-"""From one node: beyond that it is out of step with us, and both begin anew."""
+"""The most to buffer for one node. Beyond this its link is reset."""
 
 
 class _Sender(Protocol):
-    """One stream of another node."""
+    """One incoming stream of another node."""
 
     @property
     def peer(self) -> NodeId: ...
 
 
 Message = tuple[_Sender, bytes, Sequence[Any]]
-"""From whom, the header, and its payloads."""
+"""The sender, the header and the payloads."""
 
 
 @define
 class _Early:
-    """What waits of one node."""
+    """The buffered messages of one node."""
 
     messages: list[Message]
     nbytes: int = 0
 
 
 class EarlyWords:
-    """Those that one node has heard.
+    """The buffered messages of all peers.
 
     Args:
-        catch_up: has the table of nodes read, and calls back when it is here. False: there is no
-            GCS to be asked.
+        catch_up: brings the node table up to date and then calls back. It returns False if there is
+            no GCS.
     """
 
     def __init__(self, catch_up: Callable[[Callable[[], None]], bool]) -> None:
         self._catch_up = catch_up
         self.waiting: dict[NodeId, _Early] = {}
         self._heard: NodeId = b""
-        """Of whom the message is that is judged again just now, by a table read since it came."""
+        """The node whose first buffered message is being revalidated. That message may not be
+        deferred again."""
         self.ready: list[tuple[NodeId, _Early]] = []
-        """Whose words are to be judged again."""
+        """The buffers for which the node table is now up to date."""
 
     def follows(self, message: Message) -> bool:
-        """Keep a message behind others that wait; False: none of its sender's does."""
+        """Buffer a message if earlier ones of its sender are buffered. Return whether it was."""
         sender, header, payloads = message
-        early = self.waiting.get(sender.peer)
-        if early is None:
+        buffer = self.waiting.get(sender.peer)
+        if buffer is None:
             return False
-        early.messages.append(message)
-        early.nbytes += len(header) + sum(map(len, payloads))
+        buffer.messages.append(message)
+        buffer.nbytes += len(header) + sum(map(len, payloads))
         return True
 
     def begins(self, message: Message) -> bool:
-        """Keep a message that may be early; False: it is certainly not its sender's to say."""
-        node, early = message[0].peer, _Early([message])
-        if node == self._heard or not self._catch_up(lambda: self.ready.append((node, early))):
+        """Start buffering with a message that may be early. Return False if it is surely invalid."""
+        node, buffer = message[0].peer, _Early([message])
+        if node == self._heard or not self._catch_up(lambda: self.ready.append((node, buffer))):
             return False
-        self.waiting[node] = early
+        self.waiting[node] = buffer
         return True
 
     def hear(self, handle: Callable[..., None]) -> None:
-        """Have judged again what is ready."""
+        """Handle the messages that are ready."""
         ready, self.ready = self.ready, []
-        for node, early in ready:
-            if self.waiting.get(node) is not early:
-                continue  # It was lost since.
+        for node, buffer in ready:
+            if self.waiting.get(node) is not buffer:
+                continue  # The node has been lost meanwhile.
             del self.waiting[node]
-            first, *others = early.messages
+            first, *others = buffer.messages
             self._heard = node
             handle(*first)
             self._heard = b""
-            for message in others:  # The table may have changed before these came.
+            # These may be deferred again, because they may be newer than the table.
+            for message in others:
                 handle(*message)
 
     def overflows(self, node: NodeId) -> bool:
-        """Return whether a node has said more than can wait."""
-        early = self.waiting.get(node)
-        return early is not None and early.nbytes > _BYTES_MAX
+        """Return whether a node's buffer exceeds the limit."""
+        buffer = self.waiting.get(node)
+        return buffer is not None and buffer.nbytes > _BYTES_MAX
 
     def node_lost(self, node: NodeId) -> None:
-        """What it had said is void: it is no member any more."""
+        """Discard the buffered messages of a lost node."""
         self.waiting.pop(node, None)

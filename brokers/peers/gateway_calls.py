@@ -1,11 +1,9 @@
-"""What the processes of gateways say to those of this node, opened before it is brought on.
+"""Reassembles and inspects the messages of a gateway's processes before relaying them.
 
-What    Nodes bring envelopes on unopened. Those of a gateway are put together here, piece by
-        piece, and the message is looked at (brokers/peers/authorization.py); what may pass goes on
-        in the envelopes in which it came.
-Never   brings on a piece of a message before all of it was looked at: put together with pieces of
-        another message it would be a third one, that nobody has seen.
-Spec    docs/explanation/threat-model.md, "Roles".
+Nodes normally relay envelopes unopened. A gateway's envelopes are held until the message is
+complete and authorization.py has approved it, and are then relayed unchanged. No fragment is
+relayed earlier: combined with fragments of another message, it could form a message that was never
+inspected. See docs/explanation/threat-model.md.
 """
 
 from __future__ import annotations
@@ -19,18 +17,18 @@ from zray.protocol.relay import Reassembly, check_envelope, destination_of, sour
 from .validation import RoleError
 
 INCOMPLETE_BYTES_MAX = 64 << 20
-"""Of messages of one gateway that are not all here."""
+"""The limit on the incomplete messages of one gateway."""
 
 Refuse = Callable[[ProcessId, ProcessId, list[bytes]], bool]
 
 
 class _Gateway:
-    """The messages of one gateway that are on their way."""
+    """The incomplete messages of one gateway."""
 
     def __init__(self) -> None:
         self.reassembly = Reassembly()
         self.held: dict[ProcessId, list[bytes]] = {}
-        """By source: the envelopes of a message that has begun."""
+        """The envelopes of each source's incomplete message."""
 
     @property
     def nbytes(self) -> int:
@@ -38,11 +36,11 @@ class _Gateway:
 
 
 class GatewayCalls:
-    """The door for gateways.
+    """The filter for messages from gateways.
 
     Args:
-        refuse: given destination, source and the frames of a message: answers it where it may not
-            go on, and returns whether it did.
+        refuse: called with the destination, the source and the frames of a message. If the message
+            is not allowed, it replies with an error and returns True.
     """
 
     def __init__(self, refuse: Refuse) -> None:
@@ -50,11 +48,11 @@ class GatewayCalls:
         self._gateways: dict[NodeId, _Gateway] = {}
 
     def admitted(self, peer: NodeId, sealed: Sequence[bytes | memoryview]) -> list[bytes]:
-        """Return the envelopes of a gateway that may be brought on now, in order.
+        """Return the envelopes of a gateway that may be relayed now, in order.
 
         Raises:
-            RoleError: what no driver of this release says.
-            RemoteProtocolError: they are malformed.
+            RoleError: the gateway sent something that no gateway of this release sends.
+            RemoteProtocolError: the envelopes are malformed.
         """
         gateway = self._gateways.setdefault(peer, _Gateway())
         passed: list[bytes] = []
@@ -73,19 +71,19 @@ class GatewayCalls:
         except RemoteProtocolError as error:
             raise RoleError(f"a gateway's message in pieces that do not fit: {error}") from None
         if not gateway.reassembly.continues(envelope):
-            before = []  # It begins anew: what its source had begun is not ended.
+            before = []  # A new message starts, so the source's incomplete one is discarded.
         held = [*before, envelope]
         if any(destination_of(each) != destination_of(envelope) for each in before):
             raise RoleError("pieces of one message of a gateway for several processes")
         if message is None:
             gateway.held[source] = held
             if gateway.nbytes > INCOMPLETE_BYTES_MAX:
-                raise RoleError("more begun messages of a gateway than one may have")
+                raise RoleError("a gateway has too many bytes of incomplete messages")
             return []
         _source, header, payloads = message
         refused = self._refuse(destination_of(envelope), source, [header, *payloads])
         return [] if refused else held
 
     def forget(self, peer: NodeId) -> None:
-        """A gateway is gone."""
+        """Discard the incomplete messages of a lost gateway."""
         self._gateways.pop(peer, None)

@@ -1,10 +1,12 @@
-"""A reference leaves its node when another one has the lineage behind it.
+"""Keeps a reference from leaving its node until its lineage has been replicated.
 
-What    Lineage is copied in rounds: what has gathered is written, then another node has it. What a
-        process says to those of other nodes, behind a reference that it has shared, waits for the
-        round with that. A node that stands still is waited for until its lease is over: then
-        another one gets the copy.
-Never   holds up who has shared nothing; writes or sends anything.
+Otherwise the node could die just after another node got the reference, and lineage reconstruction
+would be impossible. Lineage is replicated in rounds. After a process has shared a reference, its
+messages to other nodes wait for the round that includes that reference. A process that shares
+nothing never waits.
+
+If the replica node stalls, the messages wait until its lease has expired and another node has the
+replica, which takes about three seconds.
 """
 
 from __future__ import annotations
@@ -15,76 +17,80 @@ from typing import Generic, TypeVar
 from zray.protocol.ids import ProcessId
 
 Said = TypeVar("Said")
-"""What a process has said."""
+"""An outgoing message of a process."""
 
 
 class LineageFence(Generic[Said]):
-    """What the processes of one node have said, and may not leave yet."""
+    """The outgoing messages of local processes that must not leave the node yet."""
 
     def __init__(self) -> None:
         self.until: dict[ProcessId, int] = {}
-        """Processes that have shared references, and the round that they wait for."""
+        """The round that each process waits for after it has shared a reference."""
         self._begun = self._over = 0
-        """The last round that was written, and the last one that is copied."""
+        """The last round that has started, and the last round that has been replicated."""
         self._waiting: dict[ProcessId, deque[tuple[int, int, Said]]] = {}
-        """In order: the round, how long it is, and what."""
+        """The (round, size, message) entries of each process, in order."""
         self._nbytes: dict[ProcessId, int] = {}
 
     @property
     def is_open(self) -> bool:
-        """Whether nobody waits."""
+        """Whether no message is held back."""
         return not self._waiting
 
     @property
     def is_copying(self) -> bool:
-        """Whether a round is under way."""
+        """Whether a round is in progress."""
         return self._begun > self._over
 
     def shared(self, process: ProcessId) -> None:
-        """A process has passed on a reference: what is behind that is written in the next round."""
+        """Make a process that has shared a reference wait for the next round."""
         self.until[process] = self._begun + 1
 
     def met(self, process: ProcessId) -> None:
-        """A process has references from others of this node: these may have just shared them."""
+        """Make a process that has received local references wait too: they may just have been
+        shared.
+        """
         if self.until:
             self.until[process] = max(self.until.values())
 
-    def keep(self, process: ProcessId, said: Said, nbytes: int) -> None:
-        """Keep what a process in `until` says to other nodes."""
+    def keep(self, process: ProcessId, message: Said, nbytes: int) -> None:
+        """Hold back a message of a process that is in `awaited_round`."""
         waiting = self._waiting.setdefault(process, deque())
-        waiting.append((self.until[process], nbytes, said))
+        waiting.append((self.until[process], nbytes, message))
         self._nbytes[process] = self.nbytes(process) + nbytes
 
     def nbytes(self, process: ProcessId) -> int:
-        """Return how much waits of a process."""
+        """Return the size of a process's held messages."""
         return self._nbytes.get(process, 0)
 
     def begins(self) -> None:
-        """All that has gathered is written."""
+        """Start a round, which includes all lineage recorded so far."""
         self._begun += 1
 
     def ends(self) -> None:
-        """Another node has it, or nobody could."""
+        """Finish the round: another node has the lineage, or no node could take it."""
         self._over = self._begun
 
     def ready(self) -> list[Said]:
-        """Return what may leave, in order for each process."""
+        """Remove and return the messages that may leave, in order for each process."""
         ready: list[Said] = []
-        for process, until in list(self.until.items()):
+        for process, awaited in list(self.until.items()):
             waiting = self._waiting.get(process)
             while waiting and waiting[0][0] <= self._over:
-                _round, nbytes, said = waiting.popleft()
+                _round, nbytes, message = waiting.popleft()
                 self._nbytes[process] -= nbytes
-                ready.append(said)
+                ready.append(message)
             if not waiting:
                 self._waiting.pop(process, None)
                 self._nbytes.pop(process, None)
-                if until <= self._over:
+                if awaited <= self._over:
                     del self.until[process]
         return ready
 
     def hear_out(self, process: ProcessId) -> list[Said]:
-        """Return all that a dead process has said: nobody is to hear of its death before that."""
+        """Remove and return all messages of a dead process. They must precede the notice of its
+        death.
+        """
         self.until.pop(process, None)
         self._nbytes.pop(process, None)
-        return [said for _round, _nbytes, said in self._waiting.pop(process, ())]
+        return [message for _round, _nbytes, message in self._waiting.pop(process, ())]

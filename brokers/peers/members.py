@@ -1,9 +1,8 @@
-"""Who is there, and the way to each: what a room is handed that speaks to other nodes.
+"""The nodes that this node has a link to, and sending to them.
 
-What    Members has a row for each node that this one is linked to, and sends to them: at once, or
-        when the fence of the objects lets a message go. A node that does not take what it is sent
-        is noted in ``overflowed``, and brokers/cluster.py does what follows.
-Never   decides who belongs to the cluster (membership.py), or what is said.
+A message leaves at once unless the borrow barrier holds it back
+(brokers/objects/borrow_barrier.py). A node whose link overflows is added to ``overflowed``, and
+brokers/cluster.py then treats it as lost.
 """
 
 from __future__ import annotations
@@ -32,20 +31,21 @@ class Member:
     address: str
     details: dict[str, Any]
     link: bytes
-    """What Links knows it by: the address, where we dialled before we knew who is there."""
+    """The name of the outgoing link. It is the address, because the link may be dialled before the
+    node's id is known."""
     stream: bytes = b""
-    """Of the link it sends on: what comes on an older one is of an earlier life."""
+    """The id of the current incoming stream. Messages on an older stream are stale."""
     role: Role = Role.NODE
     key: bytes = b""
-    """The public key it has shown."""
+    """The public key that the node has presented."""
 
 
 @define
 class LostNode:
-    """A member that is gone."""
+    """The record of a lost member."""
 
     at: float
-    """The time of day."""
+    """The wall-clock time of the loss."""
     node: NodeId
     reason: str
     address: str
@@ -53,57 +53,53 @@ class LostNode:
 
 
 class Fence(Protocol):
-    """What a message to another node may have to wait for."""
+    """A barrier that may hold back messages to other nodes."""
 
     def may_go(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
-        """Return whether a message may be sent now; where not, the fence sends it when it may."""
+        """Return whether a message may be sent now. If not, the barrier sends it later."""
 
     def keep_early(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
-        """Keep a message for a node that is not a member yet; False where it was one."""
+        """Buffer a message for a node that is not a member yet. Return False for a former member."""
 
 
 class Members(dict[NodeId, Member]):
-    """The other nodes that are there, by their ids.
-
-    Args:
-        links: that they are reached by.
-        loop: of this node.
-    """
+    """The linked nodes, by node id."""
 
     fence: Fence
-    """Set before anything is sent."""
+    """Must be set before anything is sent."""
 
     def __init__(self, links: Links, loop: Loop) -> None:
         super().__init__()
         self.links = links
         self.joining: dict[bytes, str] = {}
-        """Addresses that we dial without knowing who is there, by their links."""
+        """The address of each link whose handshake has not completed."""
         self.overflowed: set[NodeId] = set()
-        """Nodes that did not take a message: without it nothing they are told makes sense."""
+        """The nodes whose link has rejected a message. Later messages would be invalid without it.
+        """
         self._loop = loop
 
     @property
     def nodes(self) -> list[Member]:
-        """Those that lend and run: neither clients nor gateways."""
+        """The members that run work, which excludes clients and gateways."""
         return [each for each in self.values() if each.role is Role.NODE]
 
     def send(
         self, node: NodeId, kind: int, *fields: Any, payloads: tuple[Payload, ...] = ()
     ) -> bool:
-        """Send to another node; False where it is gone, or does not read."""
+        """Send to another node. Return False if it is gone or its link is full."""
         header = frames.pack(kind, *fields, payloads=len(payloads))
         if kind in peer_messages.UNFENCED:
             return self.deliver(node, header, payloads)
         return self.send_header(node, header, payloads)
 
     def send_header(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
-        """Send what is packed already, when what was held before it is counted."""
+        """Send a packed message, after earlier references have been counted by their owner nodes."""
         if self.fence.may_go(node, header, payloads):
             return self.deliver(node, header, payloads)
         return True
 
     def deliver(self, node: NodeId, header: bytes, payloads: Sequence[Payload]) -> bool:
-        """Hand a message to the link now, or keep it where the link is to come."""
+        """Send past the barrier, or buffer the message if the node has no link yet."""
         member = self.get(node)
         if member is None:
             return self.fence.keep_early(node, header, tuple(payloads))
@@ -113,17 +109,17 @@ class Members(dict[NodeId, Member]):
         return sent
 
     def overflows(self, node: NodeId) -> None:
-        """A node does not take what it is sent: it is lost after this wake."""
+        """Mark a node whose link is full. It is treated as lost after this iteration."""
         self.overflowed.add(node)
         self._loop.stirred = True
 
     def send_by(
         self, link: bytes, kind: int, *fields: Any, payloads: tuple[Payload, ...] = ()
     ) -> bool:
-        """Send by a link to whoever is there, member or not; False where it is full, or gone."""
+        """Send on a link whose peer need not be a member. Return False if it is full or gone."""
         return self.links.send(link, frames.pack(kind, *fields, payloads=len(payloads)), payloads)
 
     def is_clogged(self, link: bytes) -> bool:
-        """Return whether so much waits for a link already that what can wait should."""
+        """Return whether a link's queue is so long that messages that can wait should wait."""
         messages_len, nbytes = self.links.queued(link)
         return messages_len > _CLOGGED_MESSAGES or nbytes > _CLOGGED_BYTES

@@ -1,15 +1,15 @@
-"""Who is a member of the cluster: the GCS's table of nodes, the links, and this node's own lease.
+"""Cluster membership: follows the GCS node table, the peer links and this node's own lease.
 
-What    The table names living nodes, each with an incarnation: those without a link are dialled,
-        and a dead one is lost whatever its link says. What a dead incarnation says is refused.
-        The books of a dead node pass on to the successor that the table names: home_of() says who
-        has those of an id today.
-        A node whose own lease is over lets its actors stand still
-        (brokers/actor_manager/leases.py): others may be about to put successors in their places.
-        The node ends this incarnation when the GCS declares it dead, or when the grace period is
-        used up. Without a GCS, links alone say who is there.
-Never   opens a socket, reads a clock or the tables.
-Spec    docs/explanation/cluster.md, "Who is there".
+The table lists the live nodes, each with an incarnation number. This node dials every live node
+that it has no link to. A node that the table declares dead is lost even if its link still works,
+and that incarnation is never admitted again. A lost link alone is not a death. The table also names
+each dead node's successor, which becomes the owner node of its objects and actors.
+
+If this node's own lease expires, its actors are paused (brokers/actor_manager/leases.py), because
+other nodes may be about to replace them. The node ends its incarnation when the GCS declares it
+dead, or when it has failed to renew the lease for the whole grace period.
+
+Without a GCS, the links alone define the membership.
 """
 
 from __future__ import annotations
@@ -22,20 +22,19 @@ from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S
 from zray.protocol.roles import Role
 
 LEASE_MARGIN_S = 0.1
-"""A lease ends so much earlier for who has it than for who gave it: the clocks of two machines
-may differ by 1 % of it, and to stop a process takes a moment. The margin of a longer lease grows
-in proportion."""
+"""A lease ends this much earlier for its holder than for its grantor. The margin covers a clock
+drift of 1 % and the time to stop a process. It grows in proportion for a longer lease."""
 
 _STALL_S = 1.0
 """A longer gap between two ticks means that this process was stalled."""
 
 REDIAL_S = 1.0
-"""Between two attempts to reach a living node."""
+"""The interval between two attempts to reach a live node."""
 
 
 @frozen
 class Dial:
-    """Reach a node that the table names."""
+    """Connect to a node that is in the table."""
 
     node: NodeId
     address: str
@@ -43,14 +42,14 @@ class Dial:
 
 @frozen
 class Forget:
-    """Dial this address no more: its node is dead."""
+    """Stop dialling an address, because its node is dead."""
 
     address: str
 
 
 @frozen
 class Lost:
-    """A member is dead, whatever its link says."""
+    """Drop a member that the GCS has declared dead, even if its link still works."""
 
     node: NodeId
     reason: str
@@ -58,14 +57,14 @@ class Lost:
 
 @frozen
 class Inherit:
-    """The books of a dead node are this node's from now on, and those it had inherited itself."""
+    """Take over a dead node, including the nodes that it had taken over itself."""
 
     node: NodeId
 
 
 @frozen
 class End:
-    """This life is dead to all others: end its actors and workers, and begin another one."""
+    """End this incarnation with its actors and workers, because the cluster considers it dead."""
 
     reason: str
 
@@ -75,17 +74,16 @@ Command = Dial | Forget | Lost | Inherit | End
 
 @frozen
 class NodeRow:
-    """What the table says of a node.
+    """A row of the GCS node table.
 
     Args:
-        node: its id.
-        incarnation: counts its lives, from 1.
-        address: of its links, "tcp://HOST:PORT".
-        alive: False: this incarnation, and all before it, are dead for ever.
-        role: a client or gateway is not dialled: it comes by itself, to nodes alone.
-        successor: of a dead node, who has its books since; b"": nobody.
-        lease_s: length of the lease of this incarnation.
-        grace_s: how long the node tries to renew an expired lease.
+        incarnation: the number of the incarnation, starting at 1.
+        address: the address for peer links, "tcp://HOST:PORT".
+        alive: if False, this incarnation and all earlier ones are permanently dead.
+        role: the node's role. Clients and gateways are not dialled; they dial the full nodes.
+        successor: for a dead node, the node that has taken it over, or b"".
+        lease_s: the length of this incarnation's lease.
+        grace_s: the time for which the node tries to renew an expired lease.
     """
 
     node: NodeId
@@ -99,7 +97,7 @@ class NodeRow:
 
 
 class Membership:
-    """The members as one node sees them.
+    """One node's view of the cluster's membership.
 
     Args:
         own: this node's id.
@@ -114,31 +112,33 @@ class Membership:
         """When the lease of every node that is known to be dead has certainly expired. A node may
         be declared dead before that, and run its actors until then."""
         self.living: dict[NodeId, NodeRow] = {}
-        """As the table has them, this node among them."""
+        """The live nodes in the table, including this one."""
         self.ended: dict[NodeId, int] = {}
-        """Incarnations that are dead, and with each all before it."""
+        """The last dead incarnation of each node. All earlier incarnations are dead too."""
         self.successors: dict[NodeId, NodeId] = {}
-        """Of dead nodes; one of them may be dead by now, and have a successor of its own."""
+        """The successor of each dead node. A successor may itself be dead and have a successor."""
         self.linked: dict[NodeId, int] = {}
-        """Nodes with a link, and the incarnation they gave (0: they had none yet)."""
+        """The incarnation that each linked node gave in its handshake; 0 if it had not joined yet.
+        """
         self._addresses: dict[NodeId, str] = {}
-        """Of the linked nodes: one listens at each, so who was named there before is dead."""
+        """The address of each linked node. Any other node listed at such an address must be dead.
+        """
         self.commands: list[Command] = []
         self.incarnation = 0
         self.lease_until = float("inf")
-        """Until when nobody puts another one into this node's place. Before the first JOIN nobody
-        knows of it."""
+        """The time until which no other node may take this one over. It is infinite before the
+        first JOIN, because no other node knows this one yet."""
         self._has_lease = False
         self._ticked_at = float("-inf")
         self._grace_used_s = 0.0
         self._dial_at: dict[NodeId, float] = {}
         self.is_over = False
-        """Whether this node has to end."""
+        """Whether this incarnation must end."""
 
-    # -- the table -------------------------------------------------------------------------------
+    # -- the node table --------------------------------------------------------------------------
 
     def table_read(self, rows: Iterable[NodeRow], now: float) -> None:
-        """The whole table; a node that is not in it is unknown, and not dead."""
+        """Replace the whole table. A node that is missing from it is unknown rather than dead."""
         self.living.clear()
         self.ended.clear()
         for row in rows:
@@ -146,7 +146,7 @@ class Membership:
         self._dial_at = {node: at for node, at in self._dial_at.items() if node in self.living}
 
     def table_changed(self, row: NodeRow, now: float) -> None:
-        """A node has joined, or joined again, or is dead."""
+        """Apply one row: a node has joined, rejoined or died."""
         if row.incarnation <= self.ended.get(row.node, 0):
             return
         if row.alive:
@@ -172,41 +172,41 @@ class Membership:
         self._succeed(row)
 
     def _succeed(self, row: NodeRow) -> None:
-        """Note who has the books of a dead node; the whole table may say so a second time."""
+        """Record a dead node's successor. This is idempotent, because the table may be read again."""
         if row.successor and self.successors.get(row.node) != row.successor:
             self.successors[row.node] = row.successor
             if row.successor == self.own:
                 self.commands.append(Inherit(row.node))
 
-    def home_of(self, identity: bytes) -> NodeId:
-        """Return the node that keeps the books of a process, object or actor today.
+    def home_of(self, any_id: bytes) -> NodeId:
+        """Return the current owner node of a process, object or actor id.
 
-        A dead one where nobody has taken them over.
+        The result is a dead node if no successor has taken it over.
         """
-        home = node_of(identity)
-        while home in self.successors:
-            home = self.successors[home]
-        return home
+        owner_node = node_of(any_id)
+        while owner_node in self.successors:
+            owner_node = self.successors[owner_node]
+        return owner_node
 
-    def has_keeper(self, home: NodeId, head: NodeId) -> bool:
-        """Return whether somebody lives who has the books of a home, or will have them.
+    def has_keeper(self, node: NodeId, head: NodeId) -> bool:
+        """Return whether a live node is responsible for a node's ids, or will be after a failover.
 
-        Of the head nobody would say that it is dead: nothing of it is to be waited for. A node that
-        has not read the table yet can't say who is missing there.
+        The head does not count: the GCS ends with it, so no failover would follow. Before the table
+        has been read the answer is True, because no node is known to be missing.
         """
         if not (self.living or self.ended):
             return True
-        keeper = self.home_of(home)
-        return keeper in self.living and keeper != head
+        owner_node = self.home_of(node)
+        return owner_node in self.living and owner_node != head
 
     def homes_of(self, node: NodeId) -> tuple[NodeId, ...]:
-        """Return a node, and the dead ones whose books it has."""
+        """Return a node together with the dead nodes that it has taken over."""
         if not self.successors:
             return (node,)
         return (node, *(dead for dead in self.successors if self.home_of(dead) == node))
 
     def table_forgot(self, node: NodeId) -> None:
-        """The row of a node that ended long ago is gone; its id is never used again."""
+        """Forget a long-dead node whose row has been pruned. Its id is never reused."""
         self.living.pop(node, None)
         self.ended.pop(node, None)
         self._dial_at.pop(node, None)
@@ -218,16 +218,16 @@ class Membership:
     # -- links -----------------------------------------------------------------------------------
 
     def admits(self, node: NodeId, incarnation: int) -> bool:
-        """Return whether a node that greets us is one to listen to."""
+        """Return whether a node that starts a handshake may become a member."""
         return node != self.own and (node not in self.ended or incarnation > self.ended[node])
 
     def linked_to(self, node: NodeId, incarnation: int, address: str) -> None:
-        """A node has greeted us and was let in."""
+        """Record a completed handshake."""
         self.linked[node] = incarnation
         self._addresses[node] = address
 
     def link_lost(self, node: NodeId, now: float) -> None:
-        """A node that was let in is lost; where it is not dead, it is dialled again."""
+        """Record a lost link. The node is dialled again unless it is dead."""
         self.linked.pop(node, None)
         self._addresses.pop(node, None)
         if node in self.living:
@@ -235,12 +235,12 @@ class Membership:
 
     @property
     def is_whole(self) -> bool:
-        """Whether every node that is alive has a link to this one."""
+        """Whether this node has a link to every live full node."""
         nodes = {node for node, row in self.living.items() if row.role is Role.NODE}
         return nodes - {self.own} <= self.linked.keys()
 
     def is_on_its_way(self, node: NodeId) -> bool:
-        """Return whether a node is alive, and only the link to it is missing."""
+        """Return whether a node is alive but has no link to this one."""
         return node in self.living and node not in self.linked
 
     def _dial(self, node: NodeId, now: float) -> None:
@@ -253,7 +253,7 @@ class Membership:
         self.commands.append(Dial(node, row.address))
 
     def _forget(self, address: str) -> None:
-        """Dial no more whom we have not reached, unless another life of it listens there."""
+        """Stop dialling an address, unless a live node uses it."""
         awaited = any(row.address == address for row in self.living.values())
         if not awaited and address not in self._addresses.values():
             self.commands.append(Forget(address))
@@ -261,11 +261,11 @@ class Membership:
     # -- this node's lease -----------------------------------------------------------------------
 
     def joined(self, incarnation: int) -> None:
-        """The GCS has taken this node in."""
+        """Record the incarnation that the GCS has assigned to this node."""
         self.incarnation = incarnation
 
     def fenced(self, reason: str) -> None:
-        """The GCS does nothing for this node any more."""
+        """End this incarnation, because the GCS has fenced it."""
         self._end(reason)
 
     def session_lost(self, now: float) -> None:
@@ -275,14 +275,13 @@ class Membership:
         a dead node's session only long after its lease, so a recent lease rules that case out.
         """
         if now - self.lease_until > NODE_GRACE_S:
-            self._end("its lease is over, and the GCS does not know it any more")
+            self._end("its lease has expired, and the GCS does not know it any more")
 
     def tick(self, now: float, lease_expires_at: float, *, is_sole_voter: bool = False) -> None:
-        """Dial missing nodes and follow this node's lease; called a few times a second.
+        """Dial missing nodes and follow this node's lease. Called a few times a second.
 
         Args:
-            now: monotonic time in seconds.
-            lease_expires_at: as the last answered heartbeat left it.
+            lease_expires_at: the expiry according to the last acknowledged heartbeat.
             is_sole_voter: only this node's own GCS could declare it dead, so it never gives up.
         """
         gap_s, self._ticked_at = now - self._ticked_at, now
@@ -301,7 +300,7 @@ class Membership:
             # and the GCS answers the next heartbeat if it has declared the node dead.
             self._grace_used_s += min(gap_s, now - self.lease_until)
         if self._grace_used_s > self.grace_s:
-            self._end(f"its lease at the GCS has been over for {now - self.lease_until:.1f} s")
+            self._end(f"its lease at the GCS expired {now - self.lease_until:.1f} s ago")
 
     def _end(self, reason: str) -> None:
         if not self.is_over:
@@ -309,16 +308,16 @@ class Membership:
             self.commands.append(End(reason))
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is broken."""
         for node, row in self.living.items():
             assert row.alive
             assert row.node == node
-            assert row.incarnation > self.ended.get(node, 0), "a dead incarnation lives"
+            assert row.incarnation > self.ended.get(node, 0), "a dead incarnation is listed as live"
         assert self._dial_at.keys() == self.living.keys()
-        assert not self.successors.keys() & self.living.keys(), "it lives, and has a successor"
+        assert not self.successors.keys() & self.living.keys(), "a live node has a successor"
         assert self.own not in self.linked
         assert self._addresses.keys() == self.linked.keys()
         lost = {command.node for command in self.commands if isinstance(command, Lost)}
         for node, incarnation in self.linked.items():
-            # One that joined anew under a link of its former life has told us nothing of it yet.
+            # A node that has rejoined over an existing link has not sent its new incarnation.
             assert node in lost or incarnation == 0 or incarnation > self.ended.get(node, 0)

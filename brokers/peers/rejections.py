@@ -1,10 +1,9 @@
-"""Who does not let this node in, whom this node does not let in, and why.
+"""Rejected handshakes in both directions, and banned peers, with the reasons for operators.
 
-What    Refusals keeps the reasons for people. Who greets us in a role that is not its key's, or in
-        another version of the protocol, is told so by a LINK_HELLO that says nothing else: it
-        would wait for an answer for ever. Who sends what nobody may, or what is another's to say,
-        is cut off, and comes in no more.
-Never   dials who has shown no key of a member.
+A peer that claims a role that its key does not allow, or that uses another protocol version, is
+sent a LINK_HELLO with only the reason. It would otherwise wait for a reply forever. A peer that
+sends an invalid or unauthorized message is disconnected and banned. This node never dials back a
+peer that has not presented a member's key.
 """
 
 from __future__ import annotations
@@ -30,20 +29,17 @@ from .validation import RoleError
 _MISMATCH = "it runs {there}, and this is {here}: install the same release on both"
 _TELL_S = 2.0
 _TELLING_MAX = 16
-"""Peers that are being told; beyond them they find out by their own patience."""
+"""The number of rejections that are sent at a time. Further peers just time out."""
 _SHUT_OUT_MAX = 1000
 
 
 class Refusals:
-    """What one node knows of refusals.
+    """The rejections that one node has sent and received.
 
     Args:
-        members: the other nodes, and the links to them.
-        inbox: that of this node's links.
-        loop: of this node.
-        role: this node's among the others.
-        lost: called with a member that is cut off, and why.
-        say: Relays.say().
+        role: this node's role.
+        lost: called with a member that is being disconnected, and the reason.
+        send_to_process: Relays.send().
     """
 
     def __init__(
@@ -63,20 +59,21 @@ class Refusals:
         self._lost = lost
         self._say = say
         self.by_address: dict[str, str] = {}
-        """Addresses that we dial, who is there has refused us last, and why."""
+        """The reason for the last rejection by each address that this node dials."""
         self.silent: set[str] = set()
-        """Addresses where the handshake was fine, and no greeting has come yet."""
+        """The addresses that have accepted this node's key but not sent LINK_HELLO yet."""
         self.count = 0
-        """Messages of clients and gateways that were not for their role."""
+        """The number of messages that were rejected as invalid or unauthorized."""
         self._shut_out: OrderedDict[tuple[bytes, bytes], str] = OrderedDict()
-        """By name and key: nobody shuts another out by taking its name."""
+        """The reason for each ban, by node id and key. The key is included so that a peer cannot
+        get another one banned by using its id."""
         self._telling: dict[bytes, float] = {}
         self.gateways = GatewayCalls(self.refuse_calls)
 
-    # -- who refuses us --------------------------------------------------------------------------
+    # -- rejections by other nodes ---------------------------------------------------------------
 
     def refused_us(self, link: bytes, reason: str) -> None:
-        """A handshake has failed, or a greeting was answered by a refusal."""
+        """Record that a peer has rejected this node's key or its LINK_HELLO."""
         if link in self._telling:
             return
         if link in self._members.joining:
@@ -85,17 +82,17 @@ class Refusals:
         print(f"the link to {where} was refused: {reason}", flush=True)
 
     def let_us_in(self, link: bytes) -> None:
-        """Whom we dial knows our key."""
+        """Record that a dialled peer has accepted this node's key."""
         address = self._members.joining[link]
         self.by_address.pop(address, None)
         self.silent.add(address)
 
-    # -- whom we refuse --------------------------------------------------------------------------
+    # -- rejections by this node -----------------------------------------------------------------
 
     def check_role(self, sender: Sender, details: dict[str, Any]) -> Role:
         """Return the role that a LINK_HELLO claims.
 
-        Raises RoleError, and tells the sender, where its key does not give it that one.
+        If the sender may not have that role, this notifies the sender and raises RoleError.
         """
         claimed = Role(details["role"])
         why = self._shut_out.get((sender.peer, sender.key), "")
@@ -112,11 +109,11 @@ class Refusals:
         return claimed
 
     def read_other_version(self, sender: Sender, header: bytes) -> bool:
-        """Take a LINK_HELLO of another version of the protocol; False: it is none."""
-        found = other_version(header)
-        if found is None or found[1] != peer_messages.LINK_HELLO:
+        """Handle a LINK_HELLO of another protocol version. Return False for any other message."""
+        parsed = other_version(header)
+        if parsed is None or parsed[1] != peer_messages.LINK_HELLO:
             return False
-        version, _kind, details = found
+        version, _kind, details = parsed
         ours, theirs = release_name(), release_name(version)
         if "refused" in details:
             # The text of an older release does not name the releases.
@@ -126,7 +123,7 @@ class Refusals:
         return True
 
     def heard(self, details: dict[str, Any]) -> None:
-        """A LINK_HELLO that is a refusal."""
+        """Handle a LINK_HELLO that carries a rejection."""
         self.refused_us(str(details["answers"]).encode(), str(details["refused"])[:500])
 
     def _tell(self, sender: Sender, details: dict[str, Any], why: str) -> None:
@@ -136,36 +133,36 @@ class Refusals:
             return
         self._telling[link] = self._loop.now + _TELL_S
         self._members.links.connect(link, address, [sender.key] if sender.key else [])
-        answer = {"refused": why, "answers": str(details["to"])}
-        self._members.links.send(link, frames.pack(peer_messages.LINK_HELLO, answer))
+        reply = {"refused": why, "answers": str(details["to"])}
+        self._members.links.send(link, frames.pack(peer_messages.LINK_HELLO, reply))
 
     def sweep(self) -> None:
-        """A few times a second."""
+        """Close the links that were opened only to send a rejection."""
         now = self._loop.now
         for link in [each for each, until in self._telling.items() if now > until]:
             del self._telling[link]
             self._members.links.drop(link)
 
-    # -- who lies --------------------------------------------------------------------------------
+    # -- bans ------------------------------------------------------------------------------------
 
     def shut_out(self, sender: Sender, reason: str) -> None:
-        """Cut off who has sent what is not for it to send: no program of this release does."""
+        """Disconnect and ban a peer that has sent a message that no correct program sends."""
         self.count += 1
-        who = sender.peer, sender.key
-        if who not in self._shut_out:
+        peer = sender.peer, sender.key
+        if peer not in self._shut_out:
             print(f"{sender.peer.hex()} at {sender.address} is shut out: {reason}", flush=True)
-        self._shut_out[who] = reason
+        self._shut_out[peer] = reason
         while len(self._shut_out) > _SHUT_OUT_MAX:
             self._shut_out.popitem(last=False)
         self._lost(sender.peer, f"it was shut out: {reason}")
         self._inbox.refuse(sender, "shut out")
 
     def is_shut_out(self, node: bytes) -> bool:
-        """Return whether somebody of this name is not let in any more: then it is not dialled."""
+        """Return whether a node id is banned. Such a node is not dialled."""
         return any(name == node for name, _key in self._shut_out)
 
     def rows(self) -> list[dict[str, str]]:
-        """Return who is not let in any more, and why, for people."""
+        """Return the banned peers and the reasons, for display."""
         return [
             {"node": name.hex(), "key": key.decode(), "reason": reason}
             for (name, key), reason in self._shut_out.items()
@@ -174,9 +171,9 @@ class Refusals:
     # -- calls of gateways -----------------------------------------------------------------------
 
     def refuse_calls(self, destination: bytes, source: bytes, payloads: list[bytes]) -> bool:
-        """Answer calls of a gateway's process that are not data; False: they may go on.
+        """Reply with an error to a gateway's calls that are not allowed. Return False if they are.
 
-        Raises RoleError for what is no call.
+        Raises RoleError if the message is not a call.
         """
         from zray.errors import SecurityError
 

@@ -1,9 +1,10 @@
-"""What passes through this node between its processes and those of other nodes.
+"""Relays messages between this node's processes and the processes of other nodes.
 
-What    Envelopes from a process's stream go to the link of the node they are for, those from a
-        link to the process they are for. Relays reads their two addresses and checks that the
-        sender is who it says; what it hands on is not opened.
-Never   changes the order of what goes from one process to another.
+An envelope from a local RPC stream (FORWARD) goes to the link of its destination node (RELAY), and
+an envelope from a link goes to its destination process. The relay reads only the two addresses, and
+verifies the source. Messages from one process to another stay in order.
+
+For backpressure, the node stops reading from a process that sends more than a link can take.
 """
 
 from __future__ import annotations
@@ -27,32 +28,28 @@ from .lineage_barrier import LineageFence
 from .members import Members
 
 _ENVELOPES_MAX = 256
-"""In one RELAY: its receiver serves others in between."""
+"""The limit per RELAY, so that the receiving node can serve others in between."""
 _LARGE_BYTES = 16 * 1024
-"""Shorter ones alone do not fill a link, so nobody looks how full it is."""
+"""A single shorter envelope cannot fill a link, so the link's queue is not checked for it."""
 _PAUSE_BYTES = LINK_BACKLOG_BYTES_MAX // 2
 _RESUME_BYTES = LINK_BACKLOG_BYTES_MAX // 8
 _KIND_AT = slice(2, 3)
-"""Where the kind is in a packed call."""
+"""The position of the message kind in a packed RPC."""
 _FORWARD = bytes((messages.FORWARD,))
 RELAY_ONE = frames.pack(peer_messages.RELAY, payloads=1)
-"""The header of a RELAY with one envelope: most have one."""
+"""The header of a RELAY with one envelope, which is the common case."""
 
 Said = tuple[Process, list[bytes], NodeId | None]
-"""FORWARDs of a process; or what it reports of its work to the node that has borrowed it."""
+"""A process's FORWARDs; or its report as a granted worker, with the requester to send it to."""
 
 
 class Relays:
-    """The way between processes of two nodes.
+    """Relays envelopes in both directions.
 
     Args:
-        node: this one.
-        members: the other nodes.
-        deliveries: to the processes of this one.
-        processes: those.
-        loop: of this node.
-        refuse: called with a process that has said what it may not.
-        end: called with one to which others say more than there is room for.
+        deliveries: the streams to this node's processes.
+        refuse: called with a local process that has sent an invalid message.
+        end: called with a local process whose incoming backlog exceeds the limit.
     """
 
     def __init__(
@@ -74,22 +71,22 @@ class Relays:
         self._refuse = refuse
         self.backlogs = Backlogs(deliveries.backlog_bytes, self._tell_behind, end)
         self.fence: LineageFence[Said] = LineageFence()
-        """What waits until the lineage behind its references is copied."""
+        """Holds messages back until the lineage of their references is replicated."""
         self.paused: list[tuple[Process, NodeId]] = []
-        """Processes that are not read until a node has taken more of what they said to it, or (b"")
-        until that may leave."""
+        """The processes that are not being read, each with the node whose link must drain first, or
+        with b"" if it waits for the lineage barrier."""
 
     def passed(self, process: Process, calls: list[bytes]) -> Iterable[bytes]:
-        """Carry the FORWARDs among a process's calls, and yield the others, each in its turn."""
+        """Relay the FORWARDs among a process's RPCs and yield the others, keeping their order."""
         is_held = process.identity in self.fence.until
         if len(calls) == 1 and calls[0][_KIND_AT] == _FORWARD and not is_held:
-            # Of who waits for the answer.
+            # The fast path, for a synchronous caller.
             opened = self._opened(process, calls[0])
             if opened is not None:
-                home, envelope = opened
-                self._members.send_header(home, RELAY_ONE, (envelope,))
+                node, envelope = opened
+                self._members.send_header(node, RELAY_ONE, (envelope,))
                 if len(envelope) >= _LARGE_BYTES:
-                    self._pause_if_full(process, home)
+                    self._pause_if_full(process, node)
             return ()
         return self._passed(process, calls)
 
@@ -107,126 +104,120 @@ class Relays:
             self.forward(process, forwards)
 
     def forward(self, process: Process, calls: list[bytes]) -> None:
-        """Carry what a process of ours says to others' processes; one RELAY a node.
-
-        Args:
-            process: who says it.
-            calls: FORWARDs as they came, with nothing between them.
-        """
+        """Relay consecutive FORWARDs of a local process, in one RELAY per node."""
         self._say_in_turn((process, calls, None))
 
-    def report(self, process: Process, borrower: NodeId, packed: bytes) -> None:
-        """Tell who has borrowed a worker what that says of its work: results come before that."""
-        self._say_in_turn((process, [packed], borrower))
+    def report(self, process: Process, requester: NodeId, packed: bytes) -> None:
+        """Forward a granted worker's report to its requester, after the worker's earlier results."""
+        self._say_in_turn((process, [packed], requester))
 
-    def _say_in_turn(self, said: Said) -> None:
-        process, calls, _borrower = said
-        identity = process.identity
-        if identity in self.fence.until:
-            self.fence.keep(identity, said, sum(map(len, calls)))
-            if self.fence.nbytes(identity) > _PAUSE_BYTES and process.calls is not None:
+    def _say_in_turn(self, outgoing: Said) -> None:
+        process, calls, _requester = outgoing
+        process_id = process.identity
+        if process_id in self.fence.until:
+            self.fence.keep(process_id, outgoing, sum(map(len, calls)))
+            if self.fence.nbytes(process_id) > _PAUSE_BYTES and process.calls is not None:
                 self._pause(process, b"")
         else:
-            self.pass_on(said)
+            self.pass_on(outgoing)
 
     def hear_out(self, process: Process) -> None:
-        """Pass on all that a dead process has said, ahead of the news of its death."""
-        for said in self.fence.hear_out(process.identity):
-            self.pass_on(said)
+        """Relay all held messages of a dead process, ahead of the notice of its death."""
+        for outgoing in self.fence.hear_out(process.identity):
+            self.pass_on(outgoing)
 
-    def pass_on(self, said: Said) -> None:
-        """Send FORWARDs of a process, one RELAY a node; or its report."""
-        process, calls, borrower = said
-        if borrower is not None:
-            self._members.send(borrower, peer_messages.FROM_WORKER, process.identity, *calls)
+    def pass_on(self, outgoing: Said) -> None:
+        """Send a process's FORWARDs, in one RELAY per node, or send its report."""
+        process, calls, requester = outgoing
+        if requester is not None:
+            self._members.send(requester, peer_messages.FROM_WORKER, process.identity, *calls)
             return
         by_node: dict[NodeId, list[bytes]] = {}
         for packed in calls:
             opened = self._opened(process, packed)
             if opened is not None:
-                home, envelope = opened
-                by_node.setdefault(home, []).append(envelope)
-        for home, sealed in by_node.items():
-            self._send(home, sealed)
+                node, envelope = opened
+                by_node.setdefault(node, []).append(envelope)
+        for node, sealed in by_node.items():
+            self._send(node, sealed)
             if len(sealed) > 1 or len(sealed[0]) >= _LARGE_BYTES:
-                self._pause_if_full(process, home)
+                self._pause_if_full(process, node)
 
     def _opened(self, process: Process, packed: bytes) -> tuple[NodeId, bytes] | None:
-        """Return the envelope of a FORWARD, behind the node it is for; None: it is refused."""
+        """Return the destination node and the envelope of a FORWARD, or None if it is invalid."""
         try:
             (envelope,) = frames.unpack(packed)[frames.FIELDS]
             check_envelope(envelope, process.identity)
-            home = destination_node(envelope)
-            if home == self._node:
+            node = destination_node(envelope)
+            if node == self._node:
                 raise RemoteProtocolError("FORWARD to a process of this node")
         except RemoteProtocolError as error:
             self._refuse(process, error)
             return None
-        return home, envelope
+        return node, envelope
 
-    # -- when a node takes less than it is sent --------------------------------------------------
+    # -- backpressure ----------------------------------------------------------------------------
 
-    def _pause_if_full(self, process: Process, home: NodeId) -> None:
-        """A burst beyond what a link holds must not end the link: its sender waits instead."""
-        if self._queued_bytes(home) > _PAUSE_BYTES and process.calls is not None:
-            self._pause(process, home)
+    def _pause_if_full(self, process: Process, node: NodeId) -> None:
+        """Pause a sender whose link is filling up, so that a burst does not overflow the link."""
+        if self._queued_bytes(node) > _PAUSE_BYTES and process.calls is not None:
+            self._pause(process, node)
 
-    def _pause(self, process: Process, home: NodeId) -> None:
+    def _pause(self, process: Process, node: NodeId) -> None:
         assert process.calls is not None
-        self.paused.append((process, home))
+        self.paused.append((process, node))
         self._loop.modify(process.calls.fileno(), 0)
 
-    def _queued_bytes(self, home: NodeId) -> int:
-        member = self._members.get(home)
+    def _queued_bytes(self, node: NodeId) -> int:
+        member = self._members.get(node)
         return 0 if member is None else self._members.links.queued(member.link)[1]
 
     def resume(self) -> None:
-        """Read those again whose node has caught up, or is gone."""
-        still: list[tuple[Process, NodeId]] = []
-        for process, home in self.paused:
+        """Resume reading from the processes whose link has drained or is gone."""
+        still_paused: list[tuple[Process, NodeId]] = []
+        for process, node in self.paused:
             if self._processes.by_id.get(process.identity) is not process:
                 continue
-            if max(self._queued_bytes(home), self.fence.nbytes(process.identity)) > _RESUME_BYTES:
-                still.append((process, home))
+            if max(self._queued_bytes(node), self.fence.nbytes(process.identity)) > _RESUME_BYTES:
+                still_paused.append((process, node))
             else:
                 self._listen_again(process)
-        self.paused = still
+        self.paused = still_paused
 
     def _listen_again(self, process: Process) -> None:
-        calls = process.calls
-        if calls is not None:
-            wanted = READABLE | WRITABLE if calls.outbound_bytes else READABLE
-            self._loop.modify(calls.fileno(), wanted)
+        stream = process.calls
+        if stream is not None:
+            events = READABLE | WRITABLE if stream.outbound_bytes else READABLE
+            self._loop.modify(stream.fileno(), events)
 
     # -- sending ---------------------------------------------------------------------------------
 
     def say(
         self, destination: ProcessId, parts: Sequence[bytes], source: ProcessId | None = None
     ) -> bool:
-        """Send what this node has to say to another node's process; False: it is gone.
+        """Send a message from this node to a remote process. Return False if its node is gone.
 
         Args:
-            destination: the other node's process.
-            parts: header and payloads.
-            source: a process of ours in whose place the node speaks; None: the node itself.
+            parts: the header and the payloads.
+            source: a local process on whose behalf the node sends, or None for the node itself.
         """
         sealed = relay.seal(destination, source or self._node, parts)
         return self._send(node_of(destination), sealed)
 
-    def _send(self, home: NodeId, sealed: list[bytes]) -> bool:
+    def _send(self, node: NodeId, sealed: list[bytes]) -> bool:
         send = self._members.send_header
         if len(sealed) == 1:
-            return send(home, RELAY_ONE, tuple(sealed))
+            return send(node, RELAY_ONE, tuple(sealed))
         sent = True
         for group in _grouped(sealed):
             header = frames.pack(peer_messages.RELAY, payloads=len(group))
-            sent = send(home, header, tuple(group)) and sent
+            sent = send(node, header, tuple(group)) and sent
         return sent
 
     def hand_over(self, peer: NodeId, sealed: Sequence[Payload]) -> None:
-        """Give envelopes of another node to the processes of ours they are for.
+        """Deliver another node's envelopes to local processes.
 
-        Raises RemoteProtocolError where one is not of a process of that node.
+        Raises RemoteProtocolError if the source of an envelope is not a process of that node.
         """
         prefix = peer[:NODE_PREFIX_BYTES]
         if len(sealed) == 1:
@@ -241,20 +232,20 @@ class Relays:
         for destination, each in by_process.items():
             self._deliver(destination, each)
 
-    def _deliver(self, destination: ProcessId, sealed: Sequence[Payload]) -> None:
+    def _deliver(self, destination: ProcessId, envelopes: Sequence[Payload]) -> None:
         process = self._processes.by_id.get(destination)
-        if process is not None:  # Or it has died, and its callers are about to hear of it.
+        if process is not None:  # Otherwise it has died, and its callers will be notified.
             endpoint = process.details["endpoint"]
-            self._deliveries.send(destination, endpoint, sealed)
+            self._deliveries.send(destination, endpoint, envelopes)
             if self._deliveries.backlog_bytes(destination) > BEHIND_BYTES:
-                self.backlogs.grew(destination, sealed)
+                self.backlogs.grew(destination, envelopes)
 
-    def call_behind(self, process: ProcessId, then: Callable[[], None]) -> None:
-        """Call back when a process of ours can read all that others have said to it."""
+    def call_behind(self, process: ProcessId, callback: Callable[[], None]) -> None:
+        """Call back once a local process can read everything that was relayed to it so far."""
 
         def stir() -> None:
-            self._loop.stirred = True  # It may be a wake in which nothing else of ours changes.
-            then()
+            self._loop.stirred = True  # This iteration may otherwise only relay.
+            callback()
 
         self._deliveries.call_behind(process, stir)
 
@@ -263,7 +254,7 @@ class Relays:
 
 
 def _grouped(sealed: list[bytes]) -> Iterator[list[bytes]]:
-    """Yield envelopes by as many as go into one RELAY."""
+    """Yield the envelopes in groups that each fit into one RELAY."""
     group: list[bytes] = []
     nbytes = 0
     for envelope in sealed:

@@ -1,9 +1,8 @@
-"""Who answers for the ids of a node that may be dead: itself, its successor, or nobody.
+"""Resolves which node to ask about an id whose original node may be dead.
 
-What    The table of nodes names successors (membership.py). One of them is asked only when it has
-        said itself that it has the books (INHERITS): it may hear of a death later than we do.
-        Of a home that is out of reach nobody knows at first whether it is dead: who needs it waits.
-Never   sends anything, or decides who succeeds whom.
+The GCS node table names the successor of a dead node (membership.py). That successor is asked only
+after it has announced the failover itself (INHERITS), because it may learn of the death later than
+this node. While an owner node is unreachable and not yet declared dead, callers wait.
 """
 
 from __future__ import annotations
@@ -16,12 +15,11 @@ from .membership import Membership
 
 
 class Successors:
-    """The homes of ids as one node knows them.
+    """The owner nodes that this node can currently ask.
 
     Args:
-        membership: who is alive, and who has whose books.
-        linked: the nodes that can be reached.
-        head: returns the node beside which the GCS runs: nobody says who succeeds it.
+        linked: the reachable nodes.
+        head: returns the node that runs the only GCS process. No failover follows its death.
     """
 
     def __init__(
@@ -31,20 +29,22 @@ class Successors:
         self._linked = linked
         self._head = head
         self._said: dict[NodeId, NodeId] = {}
-        """Dead homes, and who has said that it has their books."""
+        """For each dead node, the successor that has announced its failover."""
 
-    def said(self, node: NodeId, homes: Iterable[NodeId]) -> None:
-        """INHERITS, or this node has taken them on: a node has the books of dead ones."""
-        self._said.update(dict.fromkeys(homes, node))
+    def said(self, node: NodeId, dead_nodes: Iterable[NodeId]) -> None:
+        """Record that a node, possibly this one, has taken over dead nodes."""
+        self._said.update(dict.fromkeys(dead_nodes, node))
 
-    def home(self, identity: bytes) -> NodeId | None:
-        """Return the node to ask about an id; b"": nobody knows of it; None: somebody will."""
-        first = node_of(identity)
-        if first in self._linked or first == self._membership.own:
-            return first
-        home = self._membership.home_of(first)
-        if home == self._membership.own:  # It may be about to take on what was there.
-            return home if self._said.get(first) == home else None
-        if home in self._linked:
-            return home if self._said.get(first) == home else None
-        return None if self._membership.has_keeper(first, self._head()) else b""
+    def home(self, any_id: bytes) -> NodeId | None:
+        """Return the node to ask about an id: b"" if there is none, and None if it is not known
+        yet.
+        """
+        original = node_of(any_id)
+        if original in self._linked or original == self._membership.own:
+            return original
+        owner_node = self._membership.home_of(original)
+        if owner_node == self._membership.own:  # This node may not have finished the failover yet.
+            return owner_node if self._said.get(original) == owner_node else None
+        if owner_node in self._linked:
+            return owner_node if self._said.get(original) == owner_node else None
+        return None if self._membership.has_keeper(original, self._head()) else b""

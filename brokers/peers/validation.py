@@ -1,10 +1,9 @@
-"""What a node may say to another: looked at before any rule sees it.
+"""Validates and authorizes a message from another node before any handler sees it.
 
-What    Each message is held against its row of zray/protocol/peer_messages.py: its sender's role,
-        each field, how many payloads it has, and of whom it speaks: a node speaks for its own
-        processes, objects, actors and jobs, and to those of its receiver. What is a race of honest
-        nodes (a worker that was given back meanwhile) is no breach, and the machines' affair.
-Never   changes a message, or opens a payload.
+The schema in zray/protocol/peer_messages.py gives the allowed sender roles, the fields, the number
+of payloads, and the ids that a message may name. A node may act only for its own processes,
+objects, actors and jobs, and address only those of the receiver. A race between honest nodes, such
+as a message for a worker that has just been returned, is no breach; the state machines handle it.
 """
 
 from __future__ import annotations
@@ -23,24 +22,25 @@ from zray.protocol.schema import LinkMessage
 
 
 class BreachError(RemoteProtocolError):
-    """A node has sent what no node of this release sends.
+    """A node has sent a message that no node of this release sends.
 
-    Who acts: whoever runs it. What to do: if the program is zray's, report it; if not, revoke the
-    node's key (`zray-node keys revoke`).
+    If that node runs zray, report this as a bug. Otherwise revoke its key with `zray-node keys
+    revoke`.
     """
 
 
 class ForeignError(BreachError):
-    """A node has spoken of what is not its own, as far as is known here.
+    """A node has named an id that does not belong to it, as far as this node knows.
 
-    Who acts: see BreachError. It may be a successor of whose office this node has not heard yet.
+    The sender may be a successor whose failover this node has not learned of yet. Otherwise see
+    BreachError.
     """
 
 
 class RoleError(RemoteProtocolError):
-    """A client or gateway has sent what only others may.
+    """A client or gateway has sent a message that its role does not allow.
 
-    Who acts: whoever runs it. What to do: use a program of this release, or another key.
+    Its operator should use a program of this release, or a key with another role.
     """
 
 
@@ -52,16 +52,13 @@ def check_link_message(
     *,
     homes_of: Callable[[NodeId], Homes] = lambda node: (node,),
 ) -> LinkMessage:
-    """Return the row of a message that is what the row says, and its sender's to say.
+    """Validate a message and return its schema row. Raises BreachError if it is invalid.
 
     Args:
-        message: the header, as frames.unpack() gives it.
-        payload_count: frames behind it.
-        sender: the node it comes from.
+        message: the unpacked header.
+        payload_count: the number of frames after the header.
         receiver: this node.
-        homes_of: returns for whose ids a node speaks: it may be the successor of dead ones.
-
-    Raises BreachError for any other.
+        nodes_represented_by: returns a node together with the dead nodes that it has taken over.
     """
     kind = message[frames.KIND]
     row = LINK_ROWS.get(kind)
@@ -77,22 +74,22 @@ def check_link_message(
         if not check(message[at]):
             raise BreachError(f"{row.name} with a malformed field {name!r}")
         at += 1
-    speaks = row.speaks
-    if speaks is not None and not speaks(
+    is_authorized = row.speaks
+    if is_authorized is not None and not is_authorized(
         message[frames.FIELDS], homes_of(sender), homes_of(receiver)
     ):
-        raise ForeignError(f"{row.name} of what is not its own, or not this node's")
+        raise ForeignError(f"{row.name} names an id that is not the sender's, or not this node's")
     return row
 
 
 def check_role(row: LinkMessage, role: Role, message: Sequence[Any], sender: NodeId) -> None:
-    """Raise RoleError where a checked message is not for the role of its sender."""
+    """Raise RoleError if the sender's role does not allow an already validated message."""
     if role not in row.senders:
         raise RoleError(f"a {role} may not send {row.name} to a node")
-    speaks = row.speaks_as_client
+    is_authorized = row.speaks_as_client
     if (
-        speaks is not None
+        is_authorized is not None
         and role is not Role.NODE
-        and not speaks(message[frames.FIELDS], (sender,), (sender,))
+        and not is_authorized(message[frames.FIELDS], (sender,), (sender,))
     ):
         raise RoleError(f"a {role} may send {row.name} only of itself and its own jobs")

@@ -1,18 +1,18 @@
-"""Placement groups: resources reserved on several nodes, all or none.
+"""Placement groups: atomic reservation of resource bundles on several nodes.
 
-What    One node coordinates all groups of a cluster: it prepares, decides and commits. Every node
-        keeps the bundles that are reserved on it.
-Never   runs a task or an actor: those draw from a bundle's account (brokers/resources/bundles.py).
+One elected node coordinates all groups of a cluster with two-phase commit, and every node is a
+participant for the bundles reserved on it. The decisions are stored in a table of the GCS. A
+standalone node keeps that table in memory and runs the same code. Tasks and actors draw from a
+bundle through brokers/resources/bundles.py.
 
 Files (P = pure state machine, S = does I/O):
-
-    manager.py               S  what is asked of them here, and what is reserved here
-    reservations.py          P  a node's bundles: prepared, committed, open, leaving
-    coordinator_election.py  S  who coordinates, and what that node does for all
-    coordinator.py           P  gets a group its bundles: prepare, decide, commit
-    strategies.py            P  where the bundles of a group go
-    table.py                 P  the table of groups, as every node follows it
-    transactions.py          P  what changes the table
-    store.py                 P  where the table is: in this node, or in the GCS
-    gcs_store.py             P  the latter
+    manager.py               S  handles client requests and drives the other modules
+    reservations.py          P  the participant side of two-phase commit: this node's bundles
+    coordinator_election.py  S  elects the coordinator, and carries out its commands
+    coordinator.py           P  the coordinator side of two-phase commit
+    strategies.py            P  assigns bundles to nodes: PACK, SPREAD and their strict forms
+    table.py                 P  the table's format, and each node's mirror of it
+    transactions.py          P  the conditional writes to the table
+    store.py                 P  the interface to the table, and its in-memory implementation
+    gcs_store.py             P  the implementation of that interface on the GCS
 """

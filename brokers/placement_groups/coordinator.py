@@ -1,12 +1,15 @@
-"""Placement groups: resources reserved on several nodes, all or none.
+"""The coordinator of placement groups: two-phase commit over the nodes of a plan.
 
-What    The coordinator's machine: plan, prepare on every node, record the decision, commit. The
-        record is the decision: a coordinator that comes back commits what is recorded and lets go
-        of the rest. A group that was whole loses only the bundles of a node that dies, and these
-        are placed anew; one that never was lets go of all. Every message may be sent twice.
-        Groups without a plan wait in one FIFO queue per demand. Only the first of each queue is
-        planned again, and only after the free resources have changed.
-Never   calls a group ready before every node has said that its bundles are committed.
+The coordinator plans the bundles from the load table, sends PREPARE to every node of the plan,
+saves the bundle locations, and sends COMMIT. The saved record is the commit point: a new
+coordinator commits what is recorded and cancels the rest. A group is ready only after every node
+has confirmed its commit. All messages are idempotent, and are resent until they are answered.
+
+If a node dies, a group that has been ready loses only that node's bundles, which are placed again.
+A group that has never been ready releases all its bundles and starts over.
+
+Groups that do not fit wait in one FIFO queue per demand. Only the first of each queue is planned
+again, and only after the free resources have changed.
 """
 
 from __future__ import annotations
@@ -25,18 +28,19 @@ from .strategies import PACK, SPREAD, STRATEGIES, Plan, plan
 PENDING, CREATED, RESCHEDULING, REMOVED = "PENDING", "CREATED", "RESCHEDULING", "REMOVED"
 
 _AGAIN_S = 1.0
-"""A message that has no answer by then is sent again."""
+"""An unanswered message is resent after this time."""
 
 _SEEDS = 8
-"""PACK and SPREAD are heuristics: they may fail for one order of the nodes and not for another."""
+"""The number of node orders to try. PACK and SPREAD are heuristics, which may fail for one order
+and succeed for another."""
 
 _RETRY_S, _RETRY_MAX_S = 0.02, 1.0
-"""After a node refused, the next plan waits: first so long, then twice as long, to the bound."""
+"""The first and the longest backoff before a new plan after a node has refused."""
 
 
 @dataclass(frozen=True, slots=True)
 class Seat:
-    """Where a bundle is: a life of a node, and the attempt that put it there."""
+    """The location of a bundle: a node incarnation, and the attempt that placed it there."""
 
     node: bytes
     incarnation: int
@@ -45,16 +49,16 @@ class Seat:
 
 @dataclass(frozen=True, slots=True)
 class GroupRecord:
-    """What is kept of a group: enough to go on after a crash of the coordinator.
+    """The durable state of a group, from which a new coordinator can continue.
 
     Args:
-        group: its id, 16 bytes.
-        strategy: one of plan.STRATEGIES.
-        bundles: what each needs.
-        seats: by bundle's index; those that are missing have no node yet.
-        attempt: the last one that the record knows of.
-        ready_once: it has been CREATED before.
-        removed: it is to go; the record stays until every node has let go.
+        group: the group id, 16 bytes.
+        strategy: one of STRATEGIES.
+        bundles: the requirements of each bundle.
+        locations: the location of each placed bundle, by index.
+        attempt: the latest attempt.
+        ready_once: the group has been CREATED at some time.
+        removed: the group is being removed. The record stays until every node has released it.
     """
 
     group: bytes
@@ -83,7 +87,7 @@ class Save:
 
 @dataclass(frozen=True, slots=True)
 class Forget:
-    """Delete a record: the group is gone everywhere."""
+    """Delete the record of a group that all nodes have released."""
 
     group: bytes
 
@@ -93,11 +97,8 @@ class Ask:
     """Send a node PREPARE, COMMIT, CANCEL, UNDO or REMOVE for an attempt.
 
     Args:
-        what: which of them.
-        node: that is asked.
-        group: its id.
-        attempt: that is meant.
-        wanted: of PREPARE, units by bundle.
+        op: one of those five operations.
+        bundles: for PREPARE, the units of each bundle by index.
     """
 
     what: str
@@ -109,7 +110,7 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """A group's state changed: tell who waits for it."""
+    """Announce a group's new state."""
 
     group: bytes
     state: str
@@ -119,7 +120,7 @@ GroupCommand = Save | Forget | Ask | Changed
 
 
 class _Group:
-    """A group and what is under way for it."""
+    """A group's record and the volatile state of its protocol."""
 
     def __init__(self, record: GroupRecord) -> None:
         self.record = record
@@ -127,31 +128,31 @@ class _Group:
         self.saving = False
         self.state = ""
         self.plan: Plan = {}
-        """The attempt that is being prepared; empty where there is none."""
+        """The plan that is being prepared; empty if there is none."""
         self.lives: dict[bytes, int] = {}
-        """The incarnation of each node of the plan when it was asked."""
+        """The incarnation of each node in the plan at the time of planning."""
         self.agreed: set[bytes] = set()
         self.confirmed: set[Seat] = set()
-        """Committed, and the node has said so."""
+        """The locations whose nodes have confirmed the commit."""
         self.undone: set[Seat] = set()
-        """Of a group that is undone: given up, while others are still held."""
+        """During a rollback, the locations that have been released so far."""
         self.released: set[bytes] = set()
         self.retry_at = 0.0
         self.retry_s = _RETRY_S
         self.again_at = 0.0
         self.demand: Hashable = None
-        """The key of the queue that it waits in for free resources, if it does."""
+        """The key of the queue in which the group waits for resources, or None."""
         self.missing: Counter[str] = Counter()
-        """While it waits: the sum of its bundles that have no node."""
+        """While the group waits, the sum of its unplaced bundles."""
 
 
 class Groups:
-    """All placement groups of the cluster.
+    """The coordinator's state for all placement groups of the cluster.
 
     Args:
-        table: the load table that plans are made by.
-        epoch: grows with every start of the coordinator, so that its attempts do too.
-        records: what was saved before.
+        table: the load table, on which plans are based.
+        epoch: the coordinator's term. It makes the attempt numbers grow across coordinators.
+        records: the records that earlier coordinators have saved.
     """
 
     def __init__(
@@ -163,145 +164,147 @@ class Groups:
         self._attempt = epoch << 32
         self._groups: dict[bytes, _Group] = {}
         self._active: dict[bytes, _Group] = {}
-        """The groups that a tick looks at: neither complete, nor waiting for resources."""
+        """The groups that tick() visits: those that are neither complete nor waiting for resources.
+        """
         self._waiting: dict[Hashable, OrderedDict[bytes, _Group]] = {}
         self._free: list[tuple[bytes, int, dict[str, int]]] | None = None
         """The free resources of each node incarnation when no waiting group last fitted."""
         self._lives: set[tuple[bytes, int]] = set()
         for record in records:
             group = self._groups[record.group] = self._active[record.group] = _Group(record)
-            self._lives.update((seat.node, seat.incarnation) for seat in _seats(group))
+            self._lives.update((location.node, location.incarnation) for location in _seats(group))
             self._tell(group)
 
-    # -- what users ask --------------------------------------------------------------------------
+    # -- user requests ---------------------------------------------------------------------------
 
     def create(self, record: GroupRecord, now: float) -> None:
-        """Make a group; asking again for the same one changes nothing."""
+        """Create a group. This is idempotent."""
         self.now = now
         if record.group not in self._groups:
             group = self._groups[record.group] = _Group(record)
             self._save(group, record)
 
-    def remove(self, identity: bytes, now: float) -> None:
-        """End a group: its bundles are released everywhere, then it is forgotten."""
+    def remove(self, group_id: bytes, now: float) -> None:
+        """Remove a group: release its bundles on all nodes, and then delete its record."""
         self.now = now
-        group = self._groups.get(identity)
+        group = self._groups.get(group_id)
         if group is not None and not group.record.removed:
-            # Whoever has been asked to prepare must let go as well, and has no seat.
+            # Nodes that were only asked to prepare must release too, so record them as well.
             planned = {
                 index: Seat(node, group.lives[node], self._attempt)
                 for index, node in group.plan.items()
             }
             group.plan = {}
-            seats = {**planned, **group.record.seats}
-            self._save(group, replace(group.record, seats=seats, removed=True))
+            locations = {**planned, **group.record.seats}
+            self._save(group, replace(group.record, seats=locations, removed=True))
 
-    def state(self, identity: bytes) -> str:
-        """Return PENDING, CREATED, RESCHEDULING or REMOVED, which is also one nobody knows."""
-        group = self._groups.get(identity)
+    def state(self, group_id: bytes) -> str:
+        """Return PENDING, CREATED, RESCHEDULING or REMOVED. An unknown group is REMOVED."""
+        group = self._groups.get(group_id)
         return REMOVED if group is None else self._state(group)
 
-    def knows(self, identity: bytes) -> bool:
-        """Return whether there is such a group."""
-        return identity in self._groups
+    def knows(self, group_id: bytes) -> bool:
+        return group_id in self._groups
 
     def lives_expected(self) -> set[tuple[bytes, int]]:
-        """Return (node, incarnation) of all that had seats or plans, until node_died() is told."""
+        """Return each (node, incarnation) that was given bundles and has not been reported dead."""
         return set(self._lives)
 
     @property
     def is_busy(self) -> bool:
-        """Whether some group waits for an answer or a timer, and not just for resources."""
+        """Whether any group waits for a reply or a timer, rather than just for resources."""
         return bool(self._active)
 
-    # -- answers ---------------------------------------------------------------------------------
+    # -- replies ---------------------------------------------------------------------------------
 
-    def saved(self, identity: bytes, version: int, now: float) -> None:
-        """A record is safe from here on."""
+    def saved(self, group_id: bytes, version: int, now: float) -> None:
+        """Continue after a record has become durable."""
         self.now = now
-        group = self._groups.get(identity)
+        group = self._groups.get(group_id)
         if group is not None and group.saving and group.version == version:
             group.saving = False
             group.again_at = 0.0
             self._go_on(group)
 
-    def prepared(self, node: bytes, identity: bytes, attempt: int, ok: bool, now: float) -> None:
-        """A node has reserved its bundles of an attempt, or has no room."""
+    def prepared(self, node: bytes, group_id: bytes, attempt: int, ok: bool, now: float) -> None:
+        """Handle a node's vote: it has reserved its bundles of an attempt, or lacks the resources."""
         self.now = now
-        group = self._groups.get(identity)
+        group = self._groups.get(group_id)
         if group is None or node not in group.plan.values() or attempt != group.record.attempt:
             if ok:
-                self.inquired(node, identity, attempt, now)
+                self.inquired(node, group_id, attempt, now)
             return
         if not ok:
             self._abandon(group)
             return
         group.agreed.add(node)
         if group.agreed == set(group.plan.values()):
-            seats = {
-                index: Seat(where, group.lives[where], attempt)
-                for index, where in group.plan.items()
+            locations = {
+                index: Seat(planned_node, group.lives[planned_node], attempt)
+                for index, planned_node in group.plan.items()
             }
             group.plan, group.retry_s = {}, _RETRY_S
-            self._save(group, replace(group.record, seats={**group.record.seats, **seats}))
+            self._save(group, replace(group.record, seats={**group.record.seats, **locations}))
 
-    def committed(self, node: bytes, identity: bytes, attempt: int, ok: bool, now: float) -> None:
-        """A node has committed its bundles of an attempt, or has nothing of it (any more)."""
+    def committed(self, node: bytes, group_id: bytes, attempt: int, ok: bool, now: float) -> None:
+        """Handle a node's reply to COMMIT or UNDO. If not `ok`, the node has none of these bundles."""
         self.now = now
-        group = self._groups.get(identity)
+        group = self._groups.get(group_id)
         if group is None or group.record.removed:
             return
-        seats = {
-            index: seat
-            for index, seat in group.record.seats.items()
-            if seat.node == node and seat.attempt == attempt
+        locations = {
+            index: location
+            for index, location in group.record.seats.items()
+            if location.node == node and location.attempt == attempt
         }
         if ok:
-            group.confirmed.update(seats.values())
+            group.confirmed.update(locations.values())
             self._go_on(group)
-        elif seats:
-            self._lose(group, seats)
+        elif locations:
+            self._lose(group, locations)
 
-    def released(self, node: bytes, identity: bytes, now: float) -> None:
-        """A node has let go of a removed group."""
+    def released(self, node: bytes, group_id: bytes, now: float) -> None:
+        """Record that a node has released a removed group."""
         self.now = now
-        group = self._groups.get(identity)
+        group = self._groups.get(group_id)
         if group is not None and group.record.removed:
             group.released.add(node)
             self._go_on(group)
 
-    def inquired(self, node: bytes, identity: bytes, attempt: int, now: float) -> None:
-        """A node asks what became of an attempt that it has prepared.
+    def inquired(self, node: bytes, group_id: bytes, attempt: int, now: float) -> None:
+        """Tell a node the result of an attempt that it has prepared.
 
-        Of one that is later than all of ours a successor has decided, of whom we have not heard.
+        An attempt newer than all of this coordinator's belongs to a later term, and gets no reply.
         """
         self.now = now
         if attempt > self._attempt:
             return
-        group = self._groups.get(identity)
+        group = self._groups.get(group_id)
         if group is not None and group.saving:
-            return  # The decision is on its way to the disk; it will be told.
+            return  # The decision is being saved, and will be sent afterwards.
         if group is None or group.record.removed:
-            self.commands.append(Ask("REMOVE", node, identity, attempt))
+            self.commands.append(Ask("REMOVE", node, group_id, attempt))
             return
-        if any(seat.node == node and seat.attempt == attempt for seat in _seats(group)):
-            self.commands.append(Ask("COMMIT", node, identity, attempt))
+        if any(location.node == node and location.attempt == attempt for location in _seats(group)):
+            self.commands.append(Ask("COMMIT", node, group_id, attempt))
         elif not (node in group.plan.values() and attempt == group.record.attempt):
-            self.commands.append(Ask("CANCEL", node, identity, attempt))
+            self.commands.append(Ask("CANCEL", node, group_id, attempt))
 
-    # -- nodes and time --------------------------------------------------------------------------
+    # -- node failures and timers ----------------------------------------------------------------
 
     def node_died(self, node: bytes, incarnation: int, now: float) -> None:
-        """A life of a node has ended, and with it the bundles there."""
+        """Place the bundles of a dead node incarnation again."""
         self.now = now
-        self._lives -= {life for life in self._lives if life[0] == node and life[1] <= incarnation}
+        self._lives -= {
+            member for member in self._lives if member[0] == node and member[1] <= incarnation
+        }
         for group in list(self._groups.values()):
             if node in group.plan.values() and group.lives[node] <= incarnation:
                 self._abandon(group)
             lost = {
-                index: seat
-                for index, seat in group.record.seats.items()
-                if seat.node == node and seat.incarnation <= incarnation
+                index: location
+                for index, location in group.record.seats.items()
+                if location.node == node and location.incarnation <= incarnation
             }
             if lost and group.record.removed:
                 group.released.add(node)
@@ -310,7 +313,7 @@ class Groups:
                 self._lose(group, lost)
 
     def tick(self, now: float) -> None:
-        """Time has passed, or the load table has changed: plan again, ask again."""
+        """Retry plans and resend messages, after time has passed or the load table has changed."""
         self.now = now
         if self._waiting:
             self._plan_waiting()
@@ -335,14 +338,15 @@ class Groups:
             group = next(iter(queue.values()))
             may_fit = all(units <= total[name] for name, units in group.missing.items())
             if may_fit and self._plan(group):
-                # One at a time: the load table does not yet show what this plan takes of this node.
+                # Plan one at a time: the load table does not yet show what this plan takes from
+                # this node.
                 self._free = None
                 return
 
-    # -- the way of a group ----------------------------------------------------------------------
+    # -- the protocol ----------------------------------------------------------------------------
 
     def _go_on(self, group: _Group) -> None:
-        """Do what comes next; what is under way and has its time is left alone."""
+        """Take a group's next protocol step, unless the current one is still within its timeout."""
         if group.saving:
             return
         self._tell(group)
@@ -352,14 +356,18 @@ class Groups:
         if _is_undone(group.record):
             self._undo(group)
             return
-        open_seats = sorted(
-            {(seat.node, seat.attempt) for seat in _seats(group) if seat not in group.confirmed}
+        unconfirmed = sorted(
+            {
+                (location.node, location.attempt)
+                for location in _seats(group)
+                if location not in group.confirmed
+            }
         )
-        if open_seats:
+        if unconfirmed:
             if self.now >= group.again_at:
                 group.again_at = self.now + _AGAIN_S
-                identity = group.record.group
-                self.commands += [Ask("COMMIT", node, identity, n) for node, n in open_seats]
+                group_id = group.record.group
+                self.commands += [Ask("COMMIT", node, group_id, n) for node, n in unconfirmed]
             return
         if len(group.record.seats) < len(group.record.bundles):
             self._prepare(group)
@@ -376,16 +384,17 @@ class Groups:
             return
         if self.now < group.retry_at or group.demand is not None:
             return
-        placed = tuple(sorted((index, seat.node) for index, seat in record.seats.items()))
+        placed = tuple(sorted((index, location.node) for index, location in record.seats.items()))
         bundles = tuple((*sorted(each.amounts.items()), each.rules) for each in record.bundles)
         demand = (record.strategy, bundles, placed)
         if demand in self._waiting or not self._plan(group):
             if self._free != self._free_now():
-                self._free = None  # Else a return to the recorded amounts would go unnoticed.
+                self._free = None  # Otherwise a return to the recorded amounts would go unnoticed.
             del self._active[record.group]
             queue = self._waiting.setdefault(demand, OrderedDict())
             queue[record.group] = group
-            queue.move_to_end(record.group, last=not record.attempt)  # A refusal costs no turn.
+            # A refused group keeps its turn.
+            queue.move_to_end(record.group, last=not record.attempt)
             group.demand, group.missing = demand, Counter()
             for index, bundle in enumerate(record.bundles):
                 if index not in record.seats:
@@ -397,27 +406,27 @@ class Groups:
         self._active[group.record.group] = group
 
     def _plan(self, group: _Group) -> bool:
-        """Find nodes for the missing bundles and ask them to prepare; False if there are none."""
+        """Find nodes for the unplaced bundles and send PREPARE. Return False if they do not fit."""
         record = group.record
-        placed = {index: seat.node for index, seat in record.seats.items()}
+        placed = {index: location.node for index, location in record.seats.items()}
         is_heuristic = record.strategy in (PACK, SPREAD) and len(record.bundles) > 1
-        found = None
+        new_plan = None
         for _ in range(_SEEDS if is_heuristic and len(self.table.candidates) > 1 else 1):
             self._attempt += 1
-            found = plan(
+            new_plan = plan(
                 record.bundles, record.strategy, self.table, placed=placed, seed=self._attempt
             )
-            if found:
+            if new_plan:
                 break
-        if not found:
+        if not new_plan:
             return False
         self._activate(group)
         group.record = replace(record, attempt=self._attempt)
-        group.plan = found
-        group.lives = {node: self.table.rows[node].incarnation for node in found.values()}
+        group.plan = new_plan
+        group.lives = {node: self.table.rows[node].incarnation for node in new_plan.values()}
         self._lives.update(group.lives.items())
         group.agreed = set()
-        for index, node in found.items():
+        for index, node in new_plan.items():
             self.table.sent(node, 0.0, self.now, record.bundles[index].amounts)
         self._ask_to_prepare(group)
         return True
@@ -426,15 +435,15 @@ class Groups:
         group.again_at = self.now + _AGAIN_S
         record = group.record
         for node in sorted(set(group.plan.values()) - group.agreed):
-            wanted = {
+            bundles = {
                 index: record.bundles[index].amounts
-                for index, where in group.plan.items()
-                if where == node
+                for index, planned_node in group.plan.items()
+                if planned_node == node
             }
-            self.commands.append(Ask("PREPARE", node, record.group, record.attempt, wanted))
+            self.commands.append(Ask("PREPARE", node, record.group, record.attempt, bundles))
 
     def _abandon(self, group: _Group) -> None:
-        """One node of the plan can't: the others let go, and there is a new plan later."""
+        """Cancel an attempt on all its nodes, and plan again after a backoff."""
         record = group.record
         for node in sorted(set(group.plan.values())):
             self.commands.append(Ask("CANCEL", node, record.group, record.attempt))
@@ -445,31 +454,37 @@ class Groups:
         group.retry_s = min(_RETRY_MAX_S, group.retry_s * 2)
 
     def _lose(self, group: _Group, lost: Mapping[int, Seat]) -> None:
-        """Bundles are gone, mostly with their node: place them anew."""
+        """Remove lost bundles from the record, so that they are placed again."""
         if group.plan:
-            self._abandon(group)  # It was made for the places of the others as they were.
+            self._abandon(group)  # The plan assumed the old locations of the other bundles.
         self._activate(group)
         if _is_undone(group.record):
             group.undone.update(lost.values())
             if not group.undone.issuperset(_seats(group)):
-                return  # One write when all are gone, not one for each node.
+                return  # Save once when all are released, rather than once for each node.
             lost = group.record.seats
-        seats = {index: seat for index, seat in group.record.seats.items() if index not in lost}
+        locations = {
+            index: location for index, location in group.record.seats.items() if index not in lost
+        }
         group.confirmed -= set(lost.values())
         group.undone.clear()
-        self._save(group, replace(group.record, seats=seats))
+        self._save(group, replace(group.record, seats=locations))
 
     def _undo(self, group: _Group) -> None:
-        """Have the rest of a group released that was never whole: others may wait for its room."""
+        """Roll back a group that was never ready, because other groups may need its resources."""
         if self.now >= group.again_at:
             group.again_at = self.now + _AGAIN_S
-            held = {(seat.node, seat.attempt) for seat in _seats(group) if seat not in group.undone}
-            identity = group.record.group
-            self.commands += [Ask("UNDO", node, identity, n) for node, n in sorted(held)]
+            held = {
+                (location.node, location.attempt)
+                for location in _seats(group)
+                if location not in group.undone
+            }
+            group_id = group.record.group
+            self.commands += [Ask("UNDO", node, group_id, n) for node, n in sorted(held)]
 
     def _let_go(self, group: _Group) -> None:
         record = group.record
-        nodes = {seat.node for seat in _seats(group)} - group.released
+        nodes = {location.node for location in _seats(group)} - group.released
         if not nodes:
             del self._groups[record.group], self._active[record.group]
             self.commands.append(Forget(record.group))
@@ -489,8 +504,8 @@ class Groups:
         record = group.record
         if record.removed:
             return REMOVED
-        whole = len(record.seats) == len(record.bundles) and not group.saving
-        if whole and record.ready_once and group.confirmed.issuperset(_seats(group)):
+        is_placed = len(record.seats) == len(record.bundles) and not group.saving
+        if is_placed and record.ready_once and group.confirmed.issuperset(_seats(group)):
             return CREATED
         return RESCHEDULING if record.ready_once else PENDING
 
@@ -501,7 +516,7 @@ class Groups:
             self.commands.append(Changed(group.record.group, state))
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is broken."""
         for group in self._groups.values():
             record = group.record
             assert record.seats.keys() <= set(range(len(record.bundles)))
@@ -509,10 +524,10 @@ class Groups:
             assert not (group.plan and record.removed)
             is_active, waits = record.group in self._active, group.demand is not None
             assert not (is_active and waits)
-            assert is_active or waits or self._state(group) == CREATED, "nothing would move it"
+            assert is_active or waits or self._state(group) == CREATED, "a group is stuck"
             assert group.confirmed <= set(_seats(group)), "a bundle is confirmed and lost"
-            assert not (group.plan and _is_undone(record)), "planned while the rest is held"
-            nodes = [*(seat.node for seat in _seats(group)), *group.plan.values()]
+            assert not (group.plan and _is_undone(record)), "a group is planned during a rollback"
+            nodes = [*(location.node for location in _seats(group)), *group.plan.values()]
             if record.strategy == "STRICT_SPREAD" and not record.removed:
                 assert len(set(nodes)) == len(nodes), "two bundles of a STRICT_SPREAD on one node"
             if record.strategy == "STRICT_PACK" and not record.removed:
@@ -528,7 +543,7 @@ def discard(index: dict[Any, Any], key: Hashable, group: bytes) -> None:
 
 
 def _is_undone(record: GroupRecord) -> bool:
-    """Return whether a group has lost a bundle before it was ever whole, and still holds others."""
+    """Return whether a group lost a bundle before it was ever ready, and still holds others."""
     return not record.ready_once and 0 < len(record.seats) < len(record.bundles)
 
 

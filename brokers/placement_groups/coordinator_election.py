@@ -1,10 +1,11 @@
-"""Who coordinates the placement groups of a cluster, and what that node does for all.
+"""Leader election for the placement group coordinator, and the coordinator's I/O layer.
 
-What    One node has the term, which is a row of the table: the first living node takes it when
-        nobody has it, or who has it is dead. It drives brokers/placement_groups/coordinator.py,
-        writes what that decides and sends the nodes what it asks. Each write compares the term, so
-        a node that has lost it without knowing decides nothing.
-Never   keeps anything that is not in the table: who comes next goes on from there.
+The current term is a row of the group table. If there is none or its node is dead, the live node
+with the smallest id starts the next term by compare-and-swap. That node runs the state machine in
+coordinator.py, saves its decisions and sends its requests.
+
+Every write is conditional on the term, which acts as a fencing token: a deposed coordinator cannot
+decide anything. All durable state is in the table, so the next coordinator continues from there.
 """
 
 from __future__ import annotations
@@ -27,17 +28,15 @@ from .table import GroupTable, Term
 
 
 class Coordination:
-    """This node's part in it.
+    """This node's role as a candidate and as the coordinator.
 
     Args:
-        node: this one.
-        table: of groups, as this node follows it.
-        loop: of this node.
-        borrowing: knows what every node has.
-        store: returns where the table is; None: that is not known yet.
-        ask: has a node do something with its bundles.
-        end: called with an owner whose groups are to end, and why.
-        rouse: called when there is something to do at once.
+        table: this node's mirror of the group table.
+        spillback: supplies the load table.
+        store: returns the table's store, or None if that is not known yet.
+        send_request: sends a request of the coordinator to a node.
+        remove_groups_of: called with a dead owner and a reason.
+        wake: called when there is work to do at once.
     """
 
     def __init__(
@@ -62,26 +61,26 @@ class Coordination:
         self._rouse = rouse
         self._members: Members | None = None
         self._membership: Membership | None = None
-        """Both None where there are no other nodes."""
+        """Both are None on a standalone node."""
         self.machine: Groups | None = None
-        """While this node has the term."""
+        """The state machine, while this node is the coordinator."""
         self._term: Term | None = None
-        """Of this node, where it has one or has just won it."""
+        """The term that this node holds or has just won."""
         self._seeks_term = False
         self._changed: dict[bytes, None] = {}
-        """The groups whose rows the machine has yet to see."""
+        """The groups whose changed rows the coordinator has not seen yet."""
 
     def changed(self, groups: Iterable[bytes]) -> None:
-        """The table has new rows for these groups."""
+        """Note that the rows of these groups have changed."""
         if self.machine is not None:
             self._changed.update(dict.fromkeys(groups))
 
     def join(self, members: Members, membership: Membership) -> None:
-        """There may be other nodes from now on."""
+        """Switch to cluster mode."""
         self._members, self._membership = members, membership
 
     def tick(self, now: float) -> None:
-        """Time has passed, or the table has changed."""
+        """Campaign if the term is vacant, and advance the coordinator if this node has the term."""
         self._seek()
         if self.machine is not None:
             self._take_in(self.machine)
@@ -89,14 +88,14 @@ class Coordination:
             self.machine.tick(now)
 
     def perform(self) -> None:
-        """Do what the machine commands, until it has nothing more to say."""
+        """Carry out the coordinator's commands until there are none left."""
         while self.machine is not None and self.machine.commands:
-            machine = self.machine
-            commands, machine.commands = machine.commands, []
+            leader = self.machine
+            commands, leader.commands = leader.commands, []
             for command in commands:
-                self._obey(machine, command)
+                self._obey(leader, command)
 
-    # -- the term --------------------------------------------------------------------------------
+    # -- election --------------------------------------------------------------------------------
 
     def _seek(self) -> None:
         term, own, store = self._table.term, self._node, self._store()
@@ -108,22 +107,22 @@ class Coordination:
             return
         self.machine = None
         if self._term is not None and (term is None or term.epoch < self._term.epoch):
-            return  # It is ours; the table has not told us yet.
+            return  # This node has won, but its mirror of the table is behind.
         if self._seeks_term or not self._table.specs or not self._is_next():
             return
-        mine, transaction = transactions.succession(term, own)
+        new_term, transaction = transactions.succession(term, own)
 
-        def took(holds: Any, _error: Exception | None) -> None:
+        def took(succeeded: Any, _error: Exception | None) -> None:
             self._seeks_term = False
-            self._term = mine if holds else None
-            if holds:
+            self._term = new_term if succeeded else None
+            if succeeded:
                 self._rouse()
 
         self._seeks_term = True
         store.transact(transaction, took)
 
     def _is_next(self) -> bool:
-        """Whether the term falls to this node: nobody living has it, and it is the first one."""
+        """Return whether the term is vacant and this node has the smallest id of the live nodes."""
         term = self._table.term
         if term is not None and term.node != self._node and not self.is_dead(term.node):
             return False
@@ -131,7 +130,7 @@ class Coordination:
         return all(self._node <= row.node for row in living if row.role is Role.NODE)
 
     def is_dead(self, node: NodeId) -> bool:
-        """Return whether a node is dead to all, not just not reached from here."""
+        """Return whether a node is dead for the whole cluster, rather than just unreachable."""
         if node == self._node:
             return False
         if self._members is None or self._membership is None:
@@ -149,43 +148,43 @@ class Coordination:
         print(f"this node coordinates placement groups, in term {term.epoch}", flush=True)
 
     def _lost_term(self) -> None:
-        """Somebody else has it, or nobody knows what became of a decision: begin anew, or not."""
+        """Step down, after another node has won the term or a write had an unknown result."""
         self.machine = self._term = None
         self._rouse()
 
     # -- coordinating ----------------------------------------------------------------------------
 
-    def _take_in(self, machine: Groups) -> None:
+    def _take_in(self, leader: Groups) -> None:
         now, table = self._loop.now, self._table
         changed, self._changed = self._changed, {}
         for group in filter(table.specs.__contains__, changed):
-            if group not in table.decided and not machine.knows(group):
-                machine.create(table.specs[group].record(), now)
+            if group not in table.decided and not leader.knows(group):
+                leader.create(table.specs[group].record(), now)
             if group in table.removals:
-                machine.remove(group, now)
+                leader.remove(group, now)
         for owner in list(table.by_owner):
             if len(owner) == PROCESS_ID_BYTES and self.is_dead(node_of(owner)):
                 self._end(owner, "its driver's node is gone")
-        for node, incarnation in machine.lives_expected():
+        for node, incarnation in leader.lives_expected():
             if self.is_dead(node):
-                machine.node_died(node, incarnation, now)
+                leader.node_died(node, incarnation, now)
 
-    def said(self, peer: NodeId, what: str, group: bytes, attempt: int, ok: bool) -> None:
-        """GROUP_SAID: a node answers, or asks."""
-        machine, now = self.machine, self._loop.now
-        if machine is None:
+    def said(self, peer: NodeId, op: str, group: bytes, attempt: int, ok: bool) -> None:
+        """Handle GROUP_SAID: a node's reply or inquiry."""
+        leader, now = self.machine, self._loop.now
+        if leader is None:
             return
-        if what == "PREPARED":
-            machine.prepared(peer, group, attempt, ok, now)
-        elif what == "COMMITTED":
-            machine.committed(peer, group, attempt, ok, now)
-        elif what == "RELEASED":
-            machine.released(peer, group, now)
+        if op == "PREPARED":
+            leader.prepared(peer, group, attempt, ok, now)
+        elif op == "COMMITTED":
+            leader.committed(peer, group, attempt, ok, now)
+        elif op == "RELEASED":
+            leader.released(peer, group, now)
         else:
-            machine.inquired(peer, group, attempt, now)
+            leader.inquired(peer, group, attempt, now)
         self._rouse()
 
-    def _obey(self, machine: Groups, command: coordinator.GroupCommand) -> None:
+    def _obey(self, leader: Groups, command: coordinator.GroupCommand) -> None:
         store = self._store()
         assert self._term is not None
         assert store is not None
@@ -194,25 +193,25 @@ class Coordination:
         elif isinstance(command, coordinator.Save):
             record, version = command.record, command.version
             if not record.attempt and not record.removed:
-                # What was asked for says it already.
-                machine.saved(record.group, version, self._loop.now)
+                # The group's spec row already implies this record.
+                leader.saved(record.group, version, self._loop.now)
                 return
             store.transact(
                 transactions.decision(self._term, record),
-                partial(self._saved, machine, record.group, version),
+                partial(self._saved, leader, record.group, version),
                 patient=True,
             )
         elif isinstance(command, coordinator.Forget):
-            forgotten = transactions.forgetting(self._term, command.group)
-            store.transact(forgotten, partial(self._saved, machine, b"", 0), patient=True)
+            transaction = transactions.forgetting(self._term, command.group)
+            store.transact(transaction, partial(self._saved, leader, b"", 0), patient=True)
 
     def _saved(
-        self, machine: Groups, group: bytes, version: int, holds: Any, error: Exception | None
+        self, leader: Groups, group: bytes, version: int, succeeded: Any, error: Exception | None
     ) -> None:
-        if machine is not self.machine:
+        if leader is not self.machine:
             return
-        if not holds or error is not None:
+        if not succeeded or error is not None:
             self._lost_term()
         elif group:
-            machine.saved(group, version, self._loop.now)
+            leader.saved(group, version, self._loop.now)
         self._rouse()

@@ -1,8 +1,7 @@
-"""The table of placement groups in the GCS of a cluster.
+"""The GroupStore of a cluster, which keeps the placement group table in the GCS.
 
-What    The interface of store.py on the session with the GCS, which repeats what was not
-        answered, so that a transaction happens once.
-Never   decides; is imported by a node that has no cluster.
+The GCS session resends unanswered commands and deduplicates them, so each transaction is applied
+once. A standalone node does not import this module.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from .transactions import TABLE, Transaction
 
 
 class GcsStore:
-    """Of a cluster.
+    """A GroupStore on a GCS session.
 
     Args:
-        session: with its GCS.
-        on_change: told of the whole table whenever a session has read it, then of each change.
+        on_change: called with the whole table whenever the session has read it, and then with each
+            change.
     """
 
     def __init__(self, session: GcsSession, on_change: OnChange) -> None:
@@ -35,12 +34,11 @@ class GcsStore:
         self._on_change(update.reset, [(change.key, change.value) for change in update.changes])
 
     def transact(self, transaction: Transaction, done: Done, *, patient: bool = False) -> None:
-        """Write if all comparisons hold; `done` gets whether they did.
+        """Apply the writes if all comparisons hold, and call `done` with whether they did.
 
         Args:
-            transaction: comparisons and operations.
-            done: gets an error where the GCS does not answer in time, unless `patient`.
-            patient: it is repeated for as long as the session lasts.
+            done: gets an error if the GCS does not reply in time.
+            no_timeout: keep retrying for as long as the session lasts.
         """
 
         def took(result: Any, error: Exception | None) -> None:
@@ -50,7 +48,7 @@ class GcsStore:
         self._ask(Command("TRANSACT", (compare, operations, [])), took, patient=patient)
 
     def get(self, key: bytes, done: Done) -> None:
-        """`done` gets the value, or None."""
+        """Call `done` with the value of a key, or with None."""
 
         def took(row: Any, error: Exception | None) -> None:
             done(None if error is not None or row is None else row[0], error)

@@ -1,10 +1,8 @@
-"""Placement groups of one node: asked for, reserved here, and coordinated where that falls to it.
+"""The placement group manager of a node: the I/O layer around the other modules.
 
-What    PlacementGroups answers what clients ask of groups, follows the table, obeys the coordinator
-        with what is reserved here, and ends what runs in a group that is removed. What must outlive
-        a node is in the table (brokers/placement_groups/table.py).
-Never   decides where a bundle goes (brokers/placement_groups/coordinator.py), or whether it fits
-        (reservations.py).
+It handles clients' requests, mirrors the group table, passes the coordinator's requests to this
+node's reservations, and ends the work in removed groups. All state that must outlive a node is in
+the table (table.py).
 """
 
 from __future__ import annotations
@@ -37,52 +35,45 @@ from .strategies import why_impossible
 from .table import GroupSpec, GroupTable
 
 _TICK_S = 0.05
-"""While something is under way."""
+"""The tick interval while a protocol step is in progress."""
 _WAITING_S = 0.25
-"""While groups wait for resources, the time between ticks doubles up to this."""
+"""While groups wait for resources, the tick interval doubles up to this."""
 _QUIET_S = 0.5
 _LEAVING_S = 0.005
-"""While workers of a removed group end."""
+"""The tick interval while the workers of a removed group are ending."""
 _IMPOSSIBLE_S = 2.0
-"""A group that no nodes could hold for so long is warned of: they may be about to come."""
+"""The driver is warned after a group has been infeasible for this long. Suitable nodes may be about
+to join."""
 _KINDS_MAX = 8
-"""Warnings consider so many kinds of waiting groups per job, so that a look has a bounded cost."""
+"""Warnings consider this many kinds of waiting groups per job, which bounds the cost of a check."""
 _ENDS_MAX = 1000
-"""Removals of one owner's groups in flight: the queue of the GCS session is bounded."""
+"""The limit on concurrent removals of one owner's groups. The GCS session's queue is bounded."""
 
 
 class WaitingGroup(NamedTuple):
-    """The oldest of a job's waiting groups that ask for the same."""
+    """The oldest of a job's waiting groups that have the same demand."""
 
     spec: GroupSpec
     problem: str
-    """Why no nodes could hold it, or ""."""
+    """The reason why the group is infeasible, or ""."""
     others: int
-    """How many more there are."""
+    """The number of further groups with this demand."""
 
 
 class PlacementGroups:
-    """See the module's docstring.
+    """The placement groups as one node sees and serves them.
 
     Args:
-        node: this one.
-        accounts: its resources.
-        loop: of this node.
-        post: the ways to its processes.
-        processes: those that are connected.
-        scheduler: whose workers run in groups.
-        dispatcher: whose actors do.
-        printed: where a driver reads that its group can't be placed.
-        job_of: returns the job a process belongs to, in hex.
+        log_forwarder: shows a driver the warning about an infeasible group.
+        job_of: returns the job of a process, in hex.
         owner_of: returns the owner, in hex, of what a process or an actor in it creates.
-        watch_owner: asks for owner_left() when an actor, given in hex, is dead.
-        random_bytes: returns so many.
+        watch_owner: requests a call of owner_died() when an actor, given in hex, dies.
     """
 
     def __init__(
         self,
         node: NodeId,
-        accounts: Accounts,
+        resources: Accounts,
         *,
         loop: Loop,
         post: Post,
@@ -96,7 +87,7 @@ class PlacementGroups:
         random_bytes: Callable[[int], bytes],
     ) -> None:
         self._node = node
-        self._accounts = accounts
+        self._accounts = resources
         self._loop = loop
         self._post = post
         self._processes = processes
@@ -108,11 +99,12 @@ class PlacementGroups:
         self._watch_owner = watch_owner
         self._random_bytes = random_bytes
         self._members: Members | None = None
-        """None where there are no other nodes."""
+        """None on a standalone node."""
         self.table = GroupTable()
-        self.reservations = Reservations(accounts)
+        self.reservations = Reservations(resources)
         self.store: GroupStore | None = None
-        """None where nobody has asked yet, or the cluster's is not known yet."""
+        """None until the first request on a standalone node, or until the cluster's GCS is known.
+        """
         self.coordination = Coordination(
             node,
             self.table,
@@ -124,84 +116,83 @@ class PlacementGroups:
             rouse=self.rouse,
         )
         self._awaited: dict[bytes, list[Callable[[], None]]] = {}
-        """By group: whom to answer when this node has heard of its creation or removal."""
+        """For each group, the callbacks to run when this node sees its creation or removal."""
         self._looked_up: set[bytes] = set()
         self._ending: set[bytes] = set()
         self._impossible: dict[bytes, float | None] = {}
-        """Drivers here with groups that nobody could hold, since when; None: they were told."""
+        """For each local driver with an infeasible group, since when; None after it has been
+        warned."""
         self.is_due = False
-        """Something has changed: serve() is wanted at once."""
+        """Something has changed, so serve() must run at once."""
         self._next = self._warn_at = 0.0
         self._waiting_s = _TICK_S
 
     def join(self, members: Members, membership: Membership) -> None:
-        """There may be other nodes from now on."""
+        """Switch to cluster mode."""
         self._members = members
         self.coordination.join(members, membership)
 
     def rouse(self) -> None:
-        """Something has changed: serve() is wanted at once."""
+        """Have serve() run at once."""
         self.is_due = True
 
     def use_gcs(self, session: Any) -> None:
-        """The cluster's table is to be used from now on."""
+        """Use the table in the cluster's GCS from now on."""
         from .gcs_store import GcsStore
 
         self.store = GcsStore(session, self._changed)
 
-    # -- what clients ask ------------------------------------------------------------------------
+    # -- client requests -------------------------------------------------------------------------
 
     def ask(self, process: Process, op: str, arguments: list[Any]) -> None:
-        """GROUP: answer a request, now or when the table has."""
-        answer = partial(self._post.answer, process)
-        rule = _OPS.get(op)
-        if rule is None:
+        """Handle GROUP. The reply may wait for the table."""
+        reply = partial(self._post.answer, process)
+        handler = _OPS.get(op)
+        if handler is None:
             raise errors.RemoteProtocolError(f"there is no request {op!r} about placement groups")
-        rule(self, process, arguments, answer)
+        handler(self, process, arguments, reply)
 
-    def _create(self, process: Process, fields: list[Any], answer: _Answer) -> None:
+    def _create(self, process: Process, fields: list[Any], reply: _Answer) -> None:
         group = process.identity + self._random_bytes(GROUP_ID_BYTES - len(process.identity))
         job = bytes.fromhex(self._job_of(process))
         options, creator = fields[:5], fields[5:]
         owner = self._owner_of(process, _creator(*creator) if len(creator) == 1 else b"")
         spec = group_table.read_spec(group, options, job, bytes.fromhex(owner))
 
-        def took(is_made: Any, error: Exception | None) -> None:
-            if error is None and not is_made:
+        def took(is_created: Any, error: Exception | None) -> None:
+            if error is None and not is_created:
                 error = errors.NameTakenError(
                     f"there is a placement group {spec.name!r} already: take another name, or"
                     " find it with get_placement_group()"
                 )
             if error is not None:
                 self._awaited.pop(group, None)
-                answer(None, error)
+                reply(None, error)
 
-        # Whoever asks for its state next must find it: so the answer waits for the table's word.
-        self._awaited[group] = [lambda: answer(group, None)]
+        # Reply only once the mirror has the group, so that the client's next request finds it.
+        self._awaited[group] = [lambda: reply(group, None)]
         self._get_store().transact(transactions.creation(spec), took)
 
-    def _remove(self, _process: Process, fields: list[Any], answer: _Answer) -> None:
+    def _remove(self, _process: Process, fields: list[Any], reply: _Answer) -> None:
         group = _group_id(fields[0])
         reason = f"placement group {group.hex()} was removed"
 
-        def took(_was_there: Any, error: Exception | None) -> None:
+        def took(_existed: Any, error: Exception | None) -> None:
             if error is None:
                 self._is_gone(group, reason)
-            answer(None, error)
+            reply(None, error)
 
         self._ask_for_end(group, reason, took)
 
-    def _await(self, process: Process, fields: list[Any], answer: _Answer) -> None:
-        """Answer when this node has heard that another one has created, or removed, a group."""
+    def _await(self, process: Process, fields: list[Any], reply: _Answer) -> None:
+        """Reply once this node has seen a creation or removal that was made through another node."""
         group, is_removed = _group_id(fields[0]), fields[1]
-        is_there = self.table.state(group) != coordinator.REMOVED
-        was_there = is_there or bool(self._scheduler.borrowing.groups.gone_of(group))
-        if (is_removed and not is_there) or (was_there and not is_removed):
-            answer(None, None)
+        exists = self.table.state(group) != coordinator.REMOVED
+        has_existed = exists or bool(self._scheduler.borrowing.groups.gone_of(group))
+        if (is_removed and not exists) or (has_existed and not is_removed):
+            reply(None, None)
         else:
-            self._awaited.setdefault(group, []).append(
-                partial(self._await, process, fields, answer)
-            )
+            self._awaited.setdefault(group, []).append(partial(self._await, process, fields, reply))
 
     def _ask_for_end(
         self, group: bytes, reason: str, done: Callable[[Any, Exception | None], None]
@@ -211,34 +202,35 @@ class PlacementGroups:
             store.transact(transactions.freeing(spec), _ignore, patient=True)
         store.transact(transactions.removal(group, reason), done)
 
-    def _find(self, _process: Process, fields: list[Any], answer: _Answer) -> None:
+    def _find(self, _process: Process, fields: list[Any], reply: _Answer) -> None:
         store = self._get_store()
 
         def took_name(group: Any, error: Exception | None) -> None:
             if error is not None or group is None:
-                answer(None, error)
+                reply(None, error)
                 return
-            store.get(group_table.spec_key(group), lambda *found: took_spec(group, *found))
+            store.get(group_table.spec_key(group), lambda *result: took_spec(group, *result))
 
         def took_spec(group: bytes, packed: Any, error: Exception | None) -> None:
-            found = None
+            result = None
             if packed is not None and self.table.removals.get(group) is None:
-                found = [group, _bundles(packed)]
-            answer(found, error)
+                result = [group, _bundles(packed)]
+            reply(result, error)
 
         store.get(group_table.name_key(str(fields[0]), str(fields[1])), took_name)
 
-    def _rows(self, _process: Process, fields: list[Any], answer: _Answer) -> None:
+    def _rows(self, _process: Process, fields: list[Any], reply: _Answer) -> None:
         self._get_store()
-        answer(self.rows(None if fields[0] is None else [_group_id(fields[0])]), None)
+        reply(self.rows(None if fields[0] is None else [_group_id(fields[0])]), None)
 
-    def rows(self, wanted: list[bytes] | None = None) -> list[dict[str, Any]]:
-        """Return a row for each group of the cluster, or for these: plain types, for people.
+    def rows(self, groups: list[bytes] | None = None) -> list[dict[str, Any]]:
+        """Return a row of plain types for each of these groups, or for all groups.
 
-        `group`, `name`, `namespace`, `strategy`, `state`, `job`, `detached`, `bundles` (each with
-        resources in units, labels and node) and `problem`: why it can't be placed, or "".
+        The keys are `group`, `name`, `namespace`, `strategy`, `state`, `job`, `detached`, `bundles`
+        (each with its resources in units, its labels and its node) and `problem` (why the group is
+        infeasible, or "").
         """
-        rows = self.table.rows(wanted)
+        rows = self.table.rows(groups)
         problems: dict[Hashable, str] = {}
         for row in rows:
             group = bytes.fromhex(row["group"])
@@ -258,15 +250,15 @@ class PlacementGroups:
             self.store = OwnStore(self._changed)
         return self.store
 
-    # -- what the table says ---------------------------------------------------------------------
+    # -- changes of the table --------------------------------------------------------------------
 
-    def _changed(self, is_whole: bool, changes: list[tuple[bytes, bytes | None]]) -> None:
+    def _changed(self, is_snapshot: bool, changes: list[tuple[bytes, bytes | None]]) -> None:
         table, states = self.table, self._scheduler.borrowing.groups
-        before = sorted(states.known | table.specs.keys()) if is_whole else []
-        if is_whole:
+        before = sorted(states.known | table.specs.keys()) if is_snapshot else []
+        if is_snapshot:
             table.clear()
             table.is_read = True
-        # In the order of the changes, which is the order in which waiting groups are served.
+        # Keep the order of the changes, because waiting groups are served in that order.
         touched = dict.fromkeys([*before, *(table.changed(key, value) for key, value in changes)])
         touched.pop(b"", None)
         self.coordination.changed(touched)
@@ -281,31 +273,31 @@ class PlacementGroups:
                     self._unpark(group)
                 elif not states.gone_of(group):
                     self._scheduler.group_pending(group)
-            for then in self._awaited.pop(group, ()):
-                then()
+            for callback in self._awaited.pop(group, ()):
+                callback()
         self.is_due = True
 
     def _is_gone(self, group: bytes, reason: str) -> None:
-        """Nothing of this node goes on in a group that is removed."""
-        borrowing, dispatcher = self._scheduler.borrowing, self._dispatcher
-        if borrowing.groups.gone_of(group):
+        """Fail this node's tasks and actors in a removed group. This is idempotent."""
+        spillback, actor_manager = self._scheduler.borrowing, self._dispatcher
+        if spillback.groups.gone_of(group):
             return
-        borrowing.group_gone(group, reason)
+        spillback.group_gone(group, reason)
         self._ending.discard(group)
-        for actor in list(dispatcher.by_group.get(group, ())):
+        for actor in list(actor_manager.by_group.get(group, ())):
             cause = error_outcome(errors.ActorPlacementGroupRemovedError(reason))
-            dispatcher.kill(actor, cause, no_restart=True)
+            actor_manager.kill(actor, cause, no_restart=True)
         self._unpark(group)
 
     def _unpark(self, group: bytes) -> None:
         self._scheduler.group_settled(group, self._dispatcher.by_group.get(group, ()))
 
     def gone_elsewhere(self, group: bytes, reason: str) -> None:
-        """GROUP_GONE: a node that has lent us workers of a group is about to end them."""
+        """Handle GROUP_GONE: a grantor is about to kill the workers that it leased out of a group."""
         self._is_gone(group, reason)
 
     def _look_up(self) -> None:
-        """Work names a group that nobody has told us of: it is new, or gone for long."""
+        """Look up the unknown groups that work refers to. Each is either new or long removed."""
         for group in self._scheduler.borrowing.groups.unknown - self._looked_up:
             self._looked_up.add(group)
             self._get_store().get(group_table.spec_key(group), partial(self._looked, group))
@@ -313,17 +305,17 @@ class PlacementGroups:
     def _looked(self, group: bytes, packed: Any, error: Exception | None) -> None:
         self._looked_up.discard(group)
         if error is not None:
-            return  # It is asked again: the group is still unknown.
+            return  # The group is still unknown, so the lookup will be repeated.
         if packed is None:
             self._is_gone(group, f"there is no placement group {group.hex()} (any more)")
         else:
             self._scheduler.borrowing.groups.is_there(group)
 
-    # -- in each wake ----------------------------------------------------------------------------
+    # -- periodic work ---------------------------------------------------------------------------
 
     @property
     def due_s(self) -> float:
-        """In how many seconds serve() wants to be called."""
+        """The number of seconds until serve() is due."""
         if self.is_due or self._scheduler.borrowing.groups.unknown - self._looked_up:
             return 0.0 if self._is_usable() else _QUIET_S
         if not self.table.specs and not self.reservations.bundles:
@@ -331,7 +323,7 @@ class PlacementGroups:
         return max(0.0, self._next - self._loop.now)
 
     def serve(self) -> None:
-        """Do what has become due, by the table or by time."""
+        """Do the work that a change of the table or a timer has made due."""
         now, states = self._loop.now, self._scheduler.borrowing.groups
         if states.unknown - self._looked_up and self._is_usable():
             self._look_up()
@@ -353,9 +345,9 @@ class PlacementGroups:
         if now >= self._warn_at:
             self._warn_at = now + _QUIET_S
             self._warn_of_impossible()
-        machine = self.coordination.machine
+        leader = self.coordination.machine
         wait_s = self._waiting_s if self.table.waiting or self.table.removals else _QUIET_S
-        if machine is not None and machine.is_busy:
+        if leader is not None and leader.is_busy:
             wait_s = _TICK_S
         self._next = now + (_LEAVING_S if self.reservations.leaving() else wait_s)
 
@@ -364,29 +356,29 @@ class PlacementGroups:
 
     # -- this node's bundles ---------------------------------------------------------------------
 
-    def asked(self, peer: NodeId, what: str, group: bytes, attempt: int, wanted: Any) -> None:
-        """GROUP_ASK: the coordinator wants something of this node."""
-        mine, now = self.reservations, self._loop.now
-        if what == "PREPARE":
-            mine.prepare(group, attempt, wanted, now, asker=peer)
-        elif what == "COMMIT":
-            mine.commit(group, attempt)
-        elif what == "CANCEL":
-            mine.cancel(group, attempt)
-        elif what == "UNDO":
-            mine.undo(group, attempt)
+    def asked(self, peer: NodeId, op: str, group: bytes, attempt: int, bundles: Any) -> None:
+        """Handle GROUP_ASK: pass a request of the coordinator to this node's reservations."""
+        local, now = self.reservations, self._loop.now
+        if op == "PREPARE":
+            local.prepare(group, attempt, bundles, now, asker=peer)
+        elif op == "COMMIT":
+            local.commit(group, attempt)
+        elif op == "CANCEL":
+            local.cancel(group, attempt)
+        elif op == "UNDO":
+            local.undo(group, attempt)
         else:
-            mine.remove(group, attempt)
+            local.remove(group, attempt)
         self._answer_coordinator(peer)
-        self._scheduler.pump()  # Others may wait for what was reserved before.
+        self._scheduler.pump()  # Other work may be waiting for resources that were just released.
         self.is_due = True
 
     def _is_void(self, prepared: reservations.Inquire) -> bool:
-        """Whether nobody is left who could decide about what is prepared here.
+        """Return whether no coordinator can ever decide a prepared attempt.
 
-        The table does not name its group, or it does not name this attempt and who has asked for it
-        is dead. Should the table tell us of a decision later still, the COMMIT finds nothing here,
-        and the bundles are placed anew.
+        That is so if the table lacks the group, or if it lacks this attempt and the attempt's
+        coordinator is dead. If a decision does appear later, its COMMIT finds nothing here and the
+        bundles are placed again.
         """
         if self.store is None:
             return True
@@ -398,37 +390,39 @@ class PlacementGroups:
             return False
         return self.coordination.is_dead(prepared.asker)
 
-    def _answer_coordinator(self, asker: NodeId | None) -> None:
-        """Say what the reservations have to say, to who has asked, else to who has the term."""
+    def _answer_coordinator(self, requester: NodeId | None) -> None:
+        """Carry out the reservations' commands. Replies go to `requester`, or else to the
+        coordinator.
+        """
         while self.reservations.commands:
-            answers, self.reservations.commands = self.reservations.commands, []
-            for answer in answers:
-                if isinstance(answer, reservations.Evict):
-                    self._evict(answer.group, answer.indexes)
+            commands, self.reservations.commands = self.reservations.commands, []
+            for command in commands:
+                if isinstance(command, reservations.Evict):
+                    self._evict(command.group, command.indexes)
                     continue
-                if isinstance(answer, reservations.Inquire) and self._is_void(answer):
-                    self.reservations.cancel(answer.group, answer.attempt)
+                if isinstance(command, reservations.Inquire) and self._is_void(command):
+                    self.reservations.cancel(command.group, command.attempt)
                     self._scheduler.pump()
                     continue
                 term = self.table.term
-                peer = asker or (None if term is None else term.node)
-                if peer is not None:  # Else whoever has the term next asks again.
-                    self._say(peer, _said(answer))
+                peer = requester or (None if term is None else term.node)
+                if peer is not None:  # Otherwise the next coordinator will ask again.
+                    self._say(peer, _said(command))
 
-    def _say(self, peer: NodeId, said: tuple[Any, ...]) -> None:
+    def _say(self, peer: NodeId, fields: tuple[Any, ...]) -> None:
         if peer == self._node:
-            self.coordination.said(peer, *said)
+            self.coordination.said(peer, *fields)
         elif self._members is not None:
-            self._members.send(peer, peer_messages.GROUP_SAID, *said)
+            self._members.send(peer, peer_messages.GROUP_SAID, *fields)
 
-    def _ask_node(self, asked: coordinator.Ask) -> None:
-        """Have a node do what this one has decided as the coordinator."""
-        node, what, group, attempt = asked.node, asked.what, asked.group, asked.attempt
+    def _ask_node(self, request: coordinator.Ask) -> None:
+        """Deliver a request of the local coordinator to this node or to another."""
+        node, op, group, attempt = request.node, request.what, request.group, request.attempt
         if node == self._node:
-            self.asked(node, what, group, attempt, asked.wanted)
+            self.asked(node, op, group, attempt, request.wanted)
         elif self._members is not None:
-            wanted = [[index, dict(units)] for index, units in asked.wanted.items()]
-            self._members.send(node, peer_messages.GROUP_ASK, what, group, attempt, wanted)
+            bundles = [[index, dict(units)] for index, units in request.wanted.items()]
+            self._members.send(node, peer_messages.GROUP_ASK, op, group, attempt, bundles)
 
     def _open_ready(self) -> None:
         before = self._accounts.offered
@@ -439,14 +433,16 @@ class PlacementGroups:
             self._scheduler.pump()
 
     def _evict(self, group: bytes, indexes: tuple[int, ...]) -> None:
-        """The group is gone: who borrows workers in it hears so before they die."""
+        """Kill the workers in a removed group's bundles. Requesters learn the reason before the
+        deaths.
+        """
         reason = self.table.removals.get(group, f"placement group {group.hex()} was removed")
         self._is_gone(group, reason)
         grants = self.reservations.resources.drawn_from(group, indexes)
-        borrowers = self._scheduler.evict(grants, reason)
-        for borrower in sorted(set(borrowers)):
+        requesters = self._scheduler.evict(grants, reason)
+        for requester in sorted(set(requesters)):
             assert self._members is not None
-            self._members.send(borrower, peer_messages.GROUP_GONE, group, reason)
+            self._members.send(requester, peer_messages.GROUP_GONE, group, reason)
 
     def _release_evicted(self) -> None:
         for group, indexes in self.reservations.leaving().items():
@@ -456,10 +452,10 @@ class PlacementGroups:
                 self._scheduler.pump()
                 self.is_due = True
 
-    # -- jobs and people -------------------------------------------------------------------------
+    # -- owners and warnings ---------------------------------------------------------------------
 
     def _check_owners(self) -> None:
-        """End the groups of dead processes of this node; the coordinator watches owning actors."""
+        """Remove the groups of dead local processes. The coordinator watches the owning actors."""
         for owner in list(self.table.by_owner):
             if len(owner) == OBJECT_ID_BYTES:
                 if self.coordination.machine is not None:
@@ -468,7 +464,7 @@ class PlacementGroups:
                 self._end_groups_of(owner, "its driver has ended")
 
     def owner_left(self, owner: bytes, why: str) -> None:
-        """A driver, or an actor that owns things, is dead."""
+        """Remove the groups of a dead driver or owning actor."""
         if self.coordination.machine is not None:
             self._end_groups_of(owner, why)
         self.rouse()
@@ -478,12 +474,12 @@ class PlacementGroups:
             self._end(group, why)
 
     def _end(self, group: bytes, why: str) -> None:
-        """A group ends without anybody's asking: until the table says so, or to be tried again."""
+        """Start removing a group whose owner has died. After an error, a later tick tries again."""
         if group in self._ending:
             return
         self._ending.add(group)
 
-        def took(_was_there: Any, error: Exception | None) -> None:
+        def took(_existed: Any, error: Exception | None) -> None:
             if error is not None:
                 self._ending.discard(group)
 
@@ -504,7 +500,7 @@ class PlacementGroups:
             )
 
     def _warn_of_impossible(self) -> None:
-        """Tell a driver, once while any of its groups wait, that no nodes could hold one."""
+        """Warn a driver of an infeasible group, at most once while any of its groups wait."""
         now, before = self._loop.now, self._impossible
         self._impossible = {}
         for job in self.table.waiting.keys() & self._processes.drivers.keys():
@@ -522,19 +518,19 @@ class PlacementGroups:
 
 
 def _said(
-    answer: reservations.Prepared
+    command: reservations.Prepared
     | reservations.Committed
     | reservations.Inquire
     | reservations.Removed,
 ) -> tuple[Any, ...]:
     """Return the fields of a GROUP_SAID."""
-    if isinstance(answer, reservations.Prepared):
-        return "PREPARED", answer.group, answer.attempt, answer.ok
-    if isinstance(answer, reservations.Committed):
-        return "COMMITTED", answer.group, answer.attempt, answer.ok
-    if isinstance(answer, reservations.Inquire):
-        return "INQUIRED", answer.group, answer.attempt, True
-    return "RELEASED", answer.group, 0, True
+    if isinstance(command, reservations.Prepared):
+        return "PREPARED", command.group, command.attempt, command.ok
+    if isinstance(command, reservations.Committed):
+        return "COMMITTED", command.group, command.attempt, command.ok
+    if isinstance(command, reservations.Inquire):
+        return "INQUIRED", command.group, command.attempt, True
+    return "RELEASED", command.group, 0, True
 
 
 _Answer = Callable[[Any, "Exception | None"], None]
@@ -567,7 +563,7 @@ def _group_id(value: Any) -> bytes:
 
 
 def _ignore(_result: Any, _error: Exception | None) -> None:
-    """It is looked at again with the next tick, by what the table says then."""
+    """Ignore the result. The next tick acts on the state of the table."""
 
 
 _OPS: dict[str, Callable[[PlacementGroups, Process, list[Any], _Answer], None]] = {

@@ -1,13 +1,12 @@
-"""A node's side of placement groups: bundles that are reserved here, prepared or committed.
+"""The participant side of two-phase commit: the bundles that are reserved on this node.
 
-What    prepare() takes the resources of a group's bundles on this node, all or none; commit() makes
-        them the group's; cancel() and remove() give them back. What is prepared and hears nothing
-        asks the coordinator, whose record settles it, also after a crash: a prepared bundle is
-        never given up on a guess, since the decision may have been made already (where nobody is
-        left to say, manager.py looks into the table). undo() gives back
-        what is committed too, of a group that lost a node before it was ready. A bundle opens
-        for work when it is committed and its group has been ready: all of it, on every node.
-Never   decides about a group, or releases a bundle while somebody works in it.
+prepare() takes the resources of a group's bundles, all or none. commit() confirms them. cancel(),
+undo() and remove() release them. A bundle opens for work once it is committed and its whole group
+has been ready, and it is never released while work runs in it.
+
+A prepared bundle is never released on a timeout, because the coordinator may already have decided
+to commit. The node asks the current coordinator instead. If no coordinator can decide the attempt
+any more, manager.py settles it from the table.
 """
 
 from __future__ import annotations
@@ -22,31 +21,32 @@ from ..resources.bundles import Accounts
 from ..resources.node_resources import Grant
 
 _ASK_AFTER_S = 2.0
-"""A bundle that has been prepared for so long asks what became of its group, and so on."""
+"""The interval at which the node asks the coordinator about a bundle that is still only prepared.
+"""
 
 _SETTLED_MAX = 10_000
-"""Groups whose last attempt is remembered, against a prepare that comes late."""
+"""The number of groups whose last settled attempt is remembered, to reject a late PREPARE."""
 
 
 @define
 class Bundle:
-    """One bundle that is reserved here. Tasks run in it once it is committed."""
+    """A bundle that is reserved on this node."""
 
     group: bytes
     index: int
     attempt: int
     asker: NodeId
-    """Who coordinates this attempt."""
+    """The node that coordinates this attempt."""
     grant: Grant
     committed: bool
     ask_at: float
     leaving: bool = False
-    """Its group is removed; it is released when nobody works in it any more."""
+    """The group has been removed. The bundle is released when its workers have ended."""
 
 
 @frozen
 class Prepared:
-    """Answer a prepare."""
+    """Reply to a PREPARE."""
 
     group: bytes
     attempt: int
@@ -55,7 +55,7 @@ class Prepared:
 
 @frozen
 class Committed:
-    """Answer a commit, or an undo; not ok: nothing of this attempt is here."""
+    """Reply to a COMMIT or an UNDO. If not `ok`, this node has no bundle of the attempt."""
 
     group: bytes
     attempt: int
@@ -64,7 +64,7 @@ class Committed:
 
 @frozen
 class Inquire:
-    """Ask the coordinator what became of an attempt, or settle it where nobody is left to say."""
+    """Ask the coordinator for the result of an attempt, or settle it if no coordinator can."""
 
     group: bytes
     attempt: int
@@ -81,7 +81,7 @@ class Evict:
 
 @frozen
 class Removed:
-    """Answer a remove: nothing of the group is here any more."""
+    """Reply to a REMOVE: this node has no bundle of the group any more."""
 
     group: bytes
 
@@ -93,7 +93,7 @@ class Reservations:
     """The bundles of one node.
 
     Args:
-        resources: the node's account, from which the bundles are taken.
+        resources: the node's resources, from which the bundles are taken.
     """
 
     def __init__(self, resources: Accounts) -> None:
@@ -101,47 +101,46 @@ class Reservations:
         self.commands: list[ReservationCommand] = []
         self.bundles: dict[tuple[bytes, int], Bundle] = {}
         self._ready: set[bytes] = set()
-        """Groups of bundles here that are known to have been whole."""
+        """The groups with bundles here that are known to have been ready."""
         self._settled: OrderedDict[bytes, int] = OrderedDict()
 
     def prepare(
         self,
         group: bytes,
         attempt: int,
-        wanted: Mapping[int, Mapping[str, int]],
+        requested: Mapping[int, Mapping[str, int]],
         now: float,
         *,
         asker: NodeId,
     ) -> None:
-        """Reserve bundles, all or none, for an attempt; an older attempt's make way.
+        """Reserve all bundles of an attempt or none. Those prepared for older attempts are
+        released.
 
         Args:
-            group: its id.
-            attempt: which attempt; larger is later.
-            wanted: units of each bundle, by its index.
-            now: seconds.
-            asker: the node that coordinates this attempt.
+            attempt: the attempt number; a larger one is later.
+            requested: the units of each bundle, by index.
+            coordinator: the node that coordinates this attempt.
         """
         if attempt <= self._settled.get(group, -1):
             self.commands.append(Prepared(group, attempt, False))
             return
-        mine = self._of(group)
-        if any(_stands_in_the_way(bundle, attempt, wanted) for bundle in mine):
+        existing = self._of(group)
+        if any(_stands_in_the_way(bundle, attempt, requested) for bundle in existing):
             self.commands.append(Prepared(group, attempt, False))
             return
-        if wanted.keys() <= {bundle.index for bundle in mine if bundle.attempt == attempt}:
+        if requested.keys() <= {bundle.index for bundle in existing if bundle.attempt == attempt}:
             self.commands.append(Prepared(group, attempt, True))
             return
-        for bundle in mine:
+        for bundle in existing:
             if not bundle.committed:
                 self._release(bundle)
         taken: list[Bundle] = []
-        for index, amounts in sorted(wanted.items()):
+        for index, amounts in sorted(requested.items()):
             grant = self.resources.acquire(amounts)
             if grant is None:
                 break
             taken.append(Bundle(group, index, attempt, asker, grant, False, now + _ASK_AFTER_S))
-        if len(taken) < len(wanted):
+        if len(taken) < len(requested):
             for bundle in taken:
                 self.resources.release(bundle.grant)
             self._settle(group, attempt)
@@ -151,7 +150,7 @@ class Reservations:
         self.commands.append(Prepared(group, attempt, True))
 
     def commit(self, group: bytes, attempt: int) -> None:
-        """The coordinator has recorded this attempt: its bundles are the group's."""
+        """Commit the bundles of an attempt that the coordinator has recorded."""
         bundles = [bundle for bundle in self._of(group) if bundle.attempt == attempt]
         for bundle in bundles:
             bundle.committed = True
@@ -160,7 +159,7 @@ class Reservations:
         self.commands.append(Committed(group, attempt, ok))
 
     def ready(self, group: bytes) -> None:
-        """The group is, or once was, whole: work may begin in its bundles."""
+        """Open the bundles of a group that is ready, or has been."""
         if group not in self._ready and self._of(group):
             self._ready.add(group)
             self._open(group)
@@ -171,16 +170,17 @@ class Reservations:
                 self.resources.open(group, bundle.index, bundle.grant)
 
     def cancel(self, group: bytes, attempt: int) -> None:
-        """Nothing came of an attempt: release what it has prepared."""
+        """Release the bundles that were prepared for a failed attempt, or for an earlier one."""
         for bundle in self._of(group):
             if bundle.attempt <= attempt and not bundle.committed:
                 self._release(bundle)
         self._settle(group, attempt)
 
     def undo(self, group: bytes, attempt: int) -> None:
-        """The group lost a node before it was ever ready: release what this attempt has here.
+        """Release an attempt's bundles, even if committed: the group lost a node before it was
+        ready.
 
-        Nobody works in it, since no bundle opens before its group is ready.
+        No work runs in them, because a bundle opens only after its group is ready.
         """
         for bundle in self._of(group):
             if bundle.attempt == attempt:
@@ -189,11 +189,10 @@ class Reservations:
         self.commands.append(Committed(group, attempt, False))
 
     def remove(self, group: bytes, attempt: int) -> None:
-        """The group is removed: release its bundles when nobody works in them.
+        """Release the bundles of a removed group, after evicting any work in them.
 
         Args:
-            group: its id.
-            attempt: its last one: a prepare of it may still be on its way.
+            attempt: the group's last attempt, whose PREPARE may still be in transit.
         """
         self._settle(group, attempt)
         working = []
@@ -210,32 +209,32 @@ class Reservations:
             self.commands.append(Removed(group))
 
     def evicted(self, group: bytes) -> None:
-        """Nobody works in the group's bundles any more."""
-        leaving = [bundle for bundle in self._of(group) if bundle.leaving]
-        for bundle in leaving:
+        """Release the bundles of a removed group whose workers have ended."""
+        evicting = [bundle for bundle in self._of(group) if bundle.leaving]
+        for bundle in evicting:
             self._release(bundle)
-        if leaving:
+        if evicting:
             self.commands.append(Removed(group))
 
     def tick(self, now: float) -> None:
-        """Time has passed: ask about what has been prepared for long."""
-        asked: set[tuple[bytes, int, NodeId]] = set()
+        """Ask the coordinator about the bundles that have been prepared for too long."""
+        inquiries: set[tuple[bytes, int, NodeId]] = set()
         for bundle in self.bundles.values():
             if not bundle.committed and now >= bundle.ask_at:
                 bundle.ask_at = now + _ASK_AFTER_S
-                asked.add((bundle.group, bundle.attempt, bundle.asker))
-        self.commands += [Inquire(*each) for each in sorted(asked)]
+                inquiries.add((bundle.group, bundle.attempt, bundle.asker))
+        self.commands += [Inquire(*each) for each in sorted(inquiries)]
 
     def _of(self, group: bytes) -> list[Bundle]:
         return [bundle for bundle in self.bundles.values() if bundle.group == group]
 
     def leaving(self) -> dict[bytes, list[int]]:
-        """Return the bundles that are released when nobody works in them, by group."""
-        found: dict[bytes, list[int]] = {}
+        """Return the indexes of the bundles that wait for their workers to end, by group."""
+        indexes: dict[bytes, list[int]] = {}
         for bundle in self.bundles.values():
             if bundle.leaving:
-                found.setdefault(bundle.group, []).append(bundle.index)
-        return found
+                indexes.setdefault(bundle.group, []).append(bundle.index)
+        return indexes
 
     def _release(self, bundle: Bundle) -> None:
         del self.bundles[(bundle.group, bundle.index)]
@@ -251,7 +250,7 @@ class Reservations:
             self._settled.popitem(last=False)
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is broken."""
         for key, bundle in self.bundles.items():
             assert key == (bundle.group, bundle.index)
             assert bundle.committed or bundle.attempt > self._settled.get(bundle.group, -1)
@@ -261,7 +260,7 @@ class Reservations:
         self.resources.check()
 
 
-def _stands_in_the_way(bundle: Bundle, attempt: int, wanted: Mapping[int, object]) -> bool:
-    """Return whether a bundle forbids an attempt: it is newer, or somebody works in it."""
-    again = bundle.committed and bundle.index in wanted and bundle.attempt != attempt
-    return bundle.attempt > attempt or bundle.leaving or again
+def _stands_in_the_way(bundle: Bundle, attempt: int, requested: Mapping[int, object]) -> bool:
+    """Return whether a bundle blocks an attempt: it is newer, being evicted, or already committed."""
+    is_duplicate = bundle.committed and bundle.index in requested and bundle.attempt != attempt
+    return bundle.attempt > attempt or bundle.leaving or is_duplicate

@@ -1,8 +1,7 @@
-"""Where the table of placement groups is: in this node, or in the GCS of its cluster.
+"""The interface to the placement group table, and its in-memory implementation.
 
-What    Two stores with one interface: transact() and get(), answered by callback, and every change
-        told in order. OwnStore is in memory; the other one is in gcs_store.py.
-Never   decides: the rules of the GCS do.
+A store replies by callback and reports every change in order. gcs_store.py has the implementation
+for a cluster.
 """
 
 from __future__ import annotations
@@ -19,26 +18,27 @@ Done = Callable[[Any, Exception | None], None]
 """Called once with (result, None) or (None, error)."""
 
 OnChange = Callable[[bool, list[tuple[bytes, bytes | None]]], None]
-"""Called with whether this is the whole table, and pairs of key and value; None: it is gone."""
+"""Called with whether this is a full snapshot, and with (key, value) pairs. The value of a deleted
+key is None."""
 
 
 class GroupStore(Protocol):
-    """The table, wherever it is."""
+    """The storage of the placement group table."""
 
     def transact(self, transaction: Transaction, done: Done, *, patient: bool = False) -> None:
-        """Write if all comparisons hold; `done` gets whether they did."""
+        """Apply the writes if all comparisons hold, and call `done` with whether they did."""
         ...
 
     def get(self, key: bytes, done: Done) -> None:
-        """`done` gets the value, or None."""
+        """Call `done` with the value of a key, or with None."""
         ...
 
 
 class OwnStore:
-    """Of a node that shares it with nobody.
+    """The GroupStore of a standalone node. It evaluates transactions with the GCS's own code.
 
     Args:
-        on_change: told of the empty table, and then of each change.
+        on_change: called with the empty table, and then with each change.
     """
 
     def __init__(self, on_change: OnChange) -> None:
@@ -47,16 +47,14 @@ class OwnStore:
         on_change(True, [])
 
     def transact(self, transaction: Transaction, done: Done, *, patient: bool = False) -> None:
-        """Write if all comparisons hold; `done` gets whether they did."""
         state = Overlay(self._store)
-        (holds, _found), writes = RULES["TRANSACT"](state, (*transaction, []), 0.0)
+        (succeeded, _results), writes = RULES["TRANSACT"](state, (*transaction, []), 0.0)
         state.write(writes)
         self._store.commit(state.changes)
         if state.changes:
             self._on_change(False, [(change.key, change.value) for change in state.changes])
-        done(holds, None)
+        done(succeeded, None)
 
     def get(self, key: bytes, done: Done) -> None:
-        """`done` gets the value, or None."""
         entry = self._store.get(TABLE, key)
         done(None if entry is None else entry.value, None)

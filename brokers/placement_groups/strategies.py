@@ -1,10 +1,10 @@
-"""Where the bundles of a placement group go: the four strategies.
+"""The four strategies that assign the bundles of a placement group to nodes.
 
-What    plan() maps bundles to nodes by what is free, or by what there is at all. PACK takes as few
-        nodes as a first-fit in order of size finds, SPREAD the least used node for each bundle;
-        STRICT_PACK is one node or nothing, STRICT_SPREAD a node for each or nothing: for these two
-        a plan is found wherever there is one.
-Never   reserves anything: by the time a node is asked, the room may be gone.
+PACK uses as few nodes as first-fit decreasing finds, and SPREAD gives each bundle the node with the
+fewest bundles so far. Both are heuristics. STRICT_PACK needs one node for all bundles and
+STRICT_SPREAD a different node for each; these two find a plan whenever one exists.
+
+A plan reserves nothing, so the resources may be gone by the time that a node is asked.
 """
 
 from __future__ import annotations
@@ -31,34 +31,33 @@ def plan(
     by_total: bool = False,
     seed: int = 0,
 ) -> Plan | None:
-    """Return a node for each bundle that is not placed yet; None where there is no such plan.
+    """Return a node for each bundle that is not placed yet, or None if no plan is found.
 
     Args:
         bundles: all bundles of the group.
         strategy: one of STRATEGIES.
-        table: what is known of the nodes.
-        placed: bundles that have a node already, which the rest has to go with.
-        by_total: plan with what idle nodes would have: could the group ever be placed?
-        seed: breaks ties between nodes that are alike.
+        placed: the nodes of the bundles that are already placed. They constrain the others.
+        by_total: plan as if all nodes were idle, to test whether the group is feasible.
+        seed: breaks ties between equivalent nodes.
     """
     placed = placed or {}
-    room = _Room(bundles, table, placed if by_total else {}, by_total)
+    capacity = _Room(bundles, table, placed if by_total else {}, by_total)
     nodes = sorted(table.candidates, key=lambda node: chance(seed, node))
     missing = [index for index in range(len(bundles)) if index not in placed]
-    missing.sort(key=lambda index: (-room.size(index), index))
+    missing.sort(key=lambda index: (-capacity.size(index), index))
     match strategy:
         case "STRICT_PACK":
-            return _on_one(missing, sorted(set(placed.values())) or nodes, room)
+            return _on_one(missing, sorted(set(placed.values())) or nodes, capacity)
         case "STRICT_SPREAD":
             used = set(placed.values())
-            return _on_different(missing, [node for node in nodes if node not in used], room)
+            return _on_different(missing, [node for node in nodes if node not in used], capacity)
         case "PACK":
-            return _on_few(missing, nodes, list(dict.fromkeys(placed.values())), room)
+            return _on_few(missing, nodes, list(dict.fromkeys(placed.values())), capacity)
         case _:
             counts = dict.fromkeys(nodes, 0)
             for node in placed.values():
                 counts[node] = counts.get(node, 0) + 1
-            return _on_many(missing, nodes, counts, room)
+            return _on_many(missing, nodes, counts, capacity)
 
 
 def why_impossible(
@@ -67,13 +66,9 @@ def why_impossible(
     table: LoadTable,
     placed: Mapping[int, bytes],
 ) -> str:
-    """Return why no plan would be found even if all nodes were idle, for people; "" where one is.
+    """Return why a group could not be placed even on idle nodes, or "" if it could.
 
-    Args:
-        bundles: all bundles of the group.
-        strategy: one of STRATEGIES.
-        table: what is known of the nodes.
-        placed: bundles that have a node already.
+    The arguments are those of plan().
     """
     if plan(bundles, strategy, table, placed=placed, by_total=True) is not None:
         return ""
@@ -90,7 +85,7 @@ def why_impossible(
 
 
 class _Room:
-    """What is left of each node while a plan is made."""
+    """The remaining resources of each node while a plan is being made."""
 
     def __init__(
         self,
@@ -116,7 +111,7 @@ class _Room:
         return self._free[node]
 
     def size(self, index: int) -> float:
-        """Return how large a bundle is beside the largest amount of each resource there is."""
+        """Return a bundle's dominant share: its largest fraction of any resource's maximum total."""
         amounts = self._bundles[index].amounts
         rows = self._table.rows.values()
         return max(
@@ -145,7 +140,7 @@ class _Room:
             free[name] += units
 
     def how_many(self, missing: Sequence[int], node: bytes) -> list[int]:
-        """Return the bundles that this node alone could take together, first those first."""
+        """Return the bundles that one node could take together, chosen greedily in order."""
         taken = []
         for index in missing:
             if self.fits(index, node):
@@ -156,71 +151,73 @@ class _Room:
         return taken
 
 
-def _on_one(missing: list[int], nodes: list[bytes], room: _Room) -> Plan | None:
+def _on_one(missing: list[int], nodes: list[bytes], capacity: _Room) -> Plan | None:
     for node in nodes:
-        if len(room.how_many(missing, node)) == len(missing):
+        if len(capacity.how_many(missing, node)) == len(missing):
             return dict.fromkeys(missing, node)
     return None
 
 
-def _on_few(missing: list[int], nodes: list[bytes], used: list[bytes], room: _Room) -> Plan | None:
-    """Fill the nodes that have a part of the group, then the one that takes most of the rest."""
-    found: Plan = {}
+def _on_few(
+    missing: list[int], nodes: list[bytes], used: list[bytes], capacity: _Room
+) -> Plan | None:
+    """PACK: fill the nodes that the group already uses, then the node that takes the most bundles."""
+    result: Plan = {}
     while missing:
         taken: list[int] = []
-        where = b""
+        best_node = b""
         for node in [*used, *nodes]:
-            could = room.how_many(missing, node)
-            if len(could) > len(taken):
-                taken, where = could, node
+            fitting = capacity.how_many(missing, node)
+            if len(fitting) > len(taken):
+                taken, best_node = fitting, node
             if len(taken) == len(missing) or (taken and node in used):
                 break
         if not taken:
             return None
         for index in taken:
-            room.take(index, where)
-            found[index] = where
-        missing = [index for index in missing if index not in found]
-    return found
+            capacity.take(index, best_node)
+            result[index] = best_node
+        missing = [index for index in missing if index not in result]
+    return result
 
 
 def _on_many(
-    missing: list[int], nodes: list[bytes], counts: dict[bytes, int], room: _Room
+    missing: list[int], nodes: list[bytes], counts: dict[bytes, int], capacity: _Room
 ) -> Plan | None:
-    found: Plan = {}
+    result: Plan = {}
     for index in missing:
-        fitting = [node for node in nodes if room.fits(index, node)]
+        fitting = [node for node in nodes if capacity.fits(index, node)]
         if not fitting:
             return None
         node = min(fitting, key=counts.__getitem__)
-        room.take(index, node)
+        capacity.take(index, node)
         counts[node] += 1
-        found[index] = node
-    return found
+        result[index] = node
+    return result
 
 
-def _on_different(missing: list[int], nodes: list[bytes], room: _Room) -> Plan | None:
-    """Find a node for each: a bipartite matching by augmenting paths (Kuhn)."""
-    holder: dict[bytes, int] = {}
+def _on_different(missing: list[int], nodes: list[bytes], capacity: _Room) -> Plan | None:
+    """STRICT_SPREAD: find a bipartite matching by augmenting paths (Kuhn's algorithm)."""
+    matched: dict[bytes, int] = {}
 
     def seat(start: int) -> bool:
-        # Breadth first, with the way back, since a path may be as long as there are bundles.
-        came_from: dict[bytes, tuple[int, bytes | None]] = {}
-        asking: list[tuple[int, bytes | None]] = [(start, None)]
-        for index, freed in asking:
+        # Search breadth first instead of recursively, because a path may include every bundle.
+        parent: dict[bytes, tuple[int, bytes | None]] = {}
+        frontier: list[tuple[int, bytes | None]] = [(start, None)]
+        for index, freed in frontier:
             for node in nodes:
-                if node in came_from or not room.fits(index, node):
+                if node in parent or not capacity.fits(index, node):
                     continue
-                came_from[node] = index, freed
-                if node in holder:
-                    asking.append((holder[node], node))
+                parent[node] = index, freed
+                if node in matched:
+                    frontier.append((matched[node], node))
                     continue
                 here: bytes | None = node
                 while here is not None:
-                    holder[here], here = came_from[here]
+                    matched[here], here = parent[here]
                 return True
         return False
 
     if not all(seat(index) for index in missing):
         return None
-    return {index: node for node, index in holder.items()}
+    return {index: node for node, index in matched.items()}

@@ -1,8 +1,7 @@
-"""The table of placement groups, as every node of a cluster follows it.
+"""The format of the placement group table, and the mirror of it that every node keeps.
 
-What    Rows under five kinds of keys: who coordinates, what was asked for, what was decided, what
-        is to be removed, and names. GroupTable mirrors them.
-Never   writes: see brokers/placement_groups/transactions.py.
+The table has five kinds of rows: the coordinator's term, group specs, the coordinator's decisions,
+removal requests, and names. transactions.py has the writes.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ from .coordinator import CREATED, PENDING, REMOVED, RESCHEDULING, GroupRecord, S
 from .strategies import STRATEGIES
 
 TERM, SPEC, RECORD, REMOVAL, _NAME = b"e", b"g", b"r", b"x", b"n"
-"""How keys begin; but for the first, a group's id or a name follows."""
+"""The key prefixes. All but TERM are followed by a group id or a name."""
 
 _NAME_BYTES_MAX = 400
 
 
 @frozen
 class Term:
-    """Who coordinates: a node, and the number of its term, which only grows."""
+    """The current coordinator and the number of its term, which only grows."""
 
     epoch: int
     node: NodeId
@@ -42,16 +41,17 @@ class Term:
 
 @frozen
 class GroupSpec:
-    """What somebody has asked for. Never changes.
+    """The immutable request for a placement group.
 
     Args:
-        group: its id, 16 bytes.
-        name: found by it in the namespace; "" for none.
-        namespace: of the session that made it.
-        strategy: one of plan.STRATEGIES.
-        bundles: [units by resource, label selector] of each.
-        job: its driver, b"" where it is detached.
-        owner: what it ends with if that is not its driver (brokers/processes/jobs.py).
+        group: the group id, 16 bytes.
+        name: the group's name within the namespace, or "".
+        namespace: the namespace of the session that created the group.
+        strategy: one of STRATEGIES.
+        bundles: (units by resource, label selector) of each bundle.
+        job: the group's driver, or b"" if the group is detached.
+        owner: the owner that the group shares fate with, if that is not its driver
+            (brokers/processes/jobs.py).
     """
 
     group: bytes
@@ -69,18 +69,18 @@ class GroupSpec:
 
     @property
     def requests(self) -> tuple[Request, ...]:
-        """The bundles as plans are made of them."""
+        """The bundles as input for plan()."""
         return tuple(
             Request(amounts, read_selector(selector)) for amounts, selector in self.bundles
         )
 
     @property
     def name_key(self) -> bytes:
-        """Under which its name is taken."""
+        """The table key of the group's name."""
         return name_key(self.name, self.namespace)
 
     def record(self) -> GroupRecord:
-        """Return what a coordinator begins with."""
+        """Return the initial record for the coordinator."""
         return GroupRecord(self.group, self.strategy, self.requests)
 
     def pack(self) -> bytes:
@@ -91,9 +91,9 @@ class GroupSpec:
 
 
 def read_spec(group: bytes, fields: object, job: bytes, owner: bytes) -> GroupSpec:
-    """Return what a client asks for in [name, namespace, strategy, bundles, detached], checked.
+    """Validate a client's [name, namespace, strategy, bundles, detached] and return the spec.
 
-    Raises RemoteProtocolError where it is malformed, OptionError where it makes no sense.
+    Raises RemoteProtocolError if the fields are malformed, and OptionError if a value is invalid.
     """
     if not isinstance(fields, list | tuple) or len(fields) != 5:
         raise RemoteProtocolError("a placement group is asked for with 5 fields")
@@ -128,7 +128,7 @@ def _read_bundle(fields: object) -> tuple[dict[str, int], dict[str, str]]:
 
 
 def unpack_spec(packed: bytes) -> GroupSpec:
-    """Return what was asked for, of its stored form."""
+    """Decode the stored form of a spec."""
     group, name, namespace, strategy, bundles, job, *owner = unpackb(packed)
     read = tuple((dict(amounts), dict(selector)) for amounts, selector in bundles)
     return GroupSpec(group, name, namespace, strategy, read, job, *owner)
@@ -136,7 +136,7 @@ def unpack_spec(packed: bytes) -> GroupSpec:
 
 @frozen
 class Decided:
-    """A record as it is stored: what a coordinator has decided of a group so far."""
+    """The stored part of a GroupRecord: the coordinator's decisions so far."""
 
     seats: Mapping[int, Seat]
     attempt: int
@@ -145,28 +145,30 @@ class Decided:
 
 
 def pack_record(record: GroupRecord) -> bytes:
-    """Return the stored form of what is decided."""
-    seats = [[at, each.node, each.incarnation, each.attempt] for at, each in record.seats.items()]
-    return packb([seats, record.attempt, record.ready_once, record.removed])
+    """Return the stored form of a record's decisions."""
+    locations = [
+        [at, each.node, each.incarnation, each.attempt] for at, each in record.seats.items()
+    ]
+    return packb([locations, record.attempt, record.ready_once, record.removed])
 
 
 def _unpack_record(packed: bytes) -> Decided:
-    seats, attempt, ready_once, removed = unpackb(packed)
-    return Decided({at: Seat(*seat) for at, *seat in seats}, attempt, ready_once, removed)
+    locations, attempt, ready_once, removed = unpackb(packed)
+    return Decided(
+        {at: Seat(*location) for at, *location in locations}, attempt, ready_once, removed
+    )
 
 
 def name_key(name: str, namespace: str) -> bytes:
-    """Return the key under which a name is taken."""
     return _NAME + packb([namespace, name])
 
 
 def spec_key(group: bytes) -> bytes:
-    """Return the key of what was asked for."""
     return SPEC + group
 
 
 class GroupTable:
-    """The rows, as far as this node was told of them."""
+    """This node's mirror of the table, with indexes."""
 
     def __init__(self) -> None:
         self.is_read = False
@@ -175,16 +177,16 @@ class GroupTable:
         self.specs: dict[bytes, GroupSpec] = {}
         self.decided: dict[bytes, Decided] = {}
         self.removals: dict[bytes, str] = {}
-        """Groups that are to go, and why."""
+        """The groups whose removal was requested, with the reason."""
         self.by_owner: dict[bytes, dict[bytes, None]] = {}
         """The groups that are not being removed, by GroupSpec.ends_with."""
         self.waiting: dict[bytes, dict[Hashable, dict[bytes, None]]] = {}
-        """The groups that lack bundles, oldest first: by job, then by what they ask for."""
+        """The groups that lack bundles, oldest first: by job, then by demand."""
         self.kinds: dict[bytes, Hashable] = {}
-        """The key of each of those groups within its job."""
+        """The demand of each of those groups, which is its key within its job."""
 
     def clear(self) -> None:
-        """All of it is about to be told anew."""
+        """Empty the mirror before a full snapshot is applied."""
         self.term = None
         self.specs.clear()
         self.decided.clear()
@@ -194,7 +196,7 @@ class GroupTable:
         self.kinds.clear()
 
     def changed(self, key: bytes, value: bytes | None) -> bytes:
-        """A row is there, is another one, or (None) is gone; returns the group it is of."""
+        """Apply a changed or deleted (None) row. Return its group, or b"" if it has none."""
         kind, group = key[:1], key[1:]
         if kind == TERM:
             self.term = None if value is None else Term(*unpackb(value))
@@ -236,10 +238,12 @@ class GroupTable:
     def placed(self, group: bytes) -> dict[int, NodeId]:
         """Return the node of each bundle that has one."""
         decided = self.decided.get(group)
-        return {} if decided is None else {at: seat.node for at, seat in decided.seats.items()}
+        return (
+            {} if decided is None else {at: location.node for at, location in decided.seats.items()}
+        )
 
     def state(self, group: bytes) -> str:
-        """Return PENDING, CREATED, RESCHEDULING or REMOVED, which is also one that is not here."""
+        """Return PENDING, CREATED, RESCHEDULING or REMOVED. An unknown group is REMOVED."""
         spec, decided = self.specs.get(group), self.decided.get(group)
         if spec is None or group in self.removals or (decided is not None and decided.removed):
             return REMOVED
@@ -248,12 +252,12 @@ class GroupTable:
         return CREATED if len(decided.seats) == len(spec.bundles) else RESCHEDULING
 
     def is_ready(self, group: bytes) -> bool:
-        """Return whether a group has been whole: work may begin in it."""
+        """Return whether a group is ready or has been, so that work may start in it."""
         return self.state(group) in (CREATED, RESCHEDULING)
 
     def records(self) -> list[GroupRecord]:
-        """Return all groups as a coordinator goes on with them."""
-        found = []
+        """Return the records from which a new coordinator continues."""
+        records = []
         for group, spec in self.specs.items():
             record, decided = spec.record(), self.decided.get(group)
             if decided is not None:
@@ -266,17 +270,17 @@ class GroupTable:
                     decided.ready_once,
                     decided.removed,
                 )
-            found.append(record)
-        return found
+            records.append(record)
+        return records
 
     def rows(self, groups: list[bytes] | None = None) -> list[dict[str, Any]]:
-        """Return a row for each group, or for these, for people: plain types, ids in hex."""
+        """Return a row of plain types, with ids in hex, for each of these groups or for all."""
         rows = []
         for group in self.specs if groups is None else groups:
             spec, decided = self.specs.get(group), self.decided.get(group)
             if spec is None:
                 continue
-            seats = {} if decided is None else decided.seats
+            locations = {} if decided is None else decided.seats
             rows.append(
                 {
                     "group": group.hex(),
@@ -290,7 +294,7 @@ class GroupTable:
                         {
                             "resources": amounts,
                             "labels": selector,
-                            "node": seats[index].node.hex() if index in seats else "",
+                            "node": locations[index].node.hex() if index in locations else "",
                         }
                         for index, (amounts, selector) in enumerate(spec.bundles)
                     ],

@@ -1,9 +1,7 @@
-"""What changes the table of placement groups.
+"""The conditional writes to the placement group table.
 
-What    Functions that return a transaction: comparisons that must hold, and what is written if they
-        do. Each write of a coordinator compares that the term is still its own, so that of two
-        nodes that think so only one decides.
-Never   writes.
+Each function returns a transaction. Every write of a coordinator compares the term, so if two nodes
+both believe that they coordinate, only one of them can decide.
 """
 
 from __future__ import annotations
@@ -18,11 +16,11 @@ from .table import RECORD, REMOVAL, SPEC, TERM, GroupSpec, Term, pack_record, sp
 TABLE = "groups"
 
 Transaction = tuple[list[list[Any]], list[list[Any]]]
-"""Comparisons that must hold, and what is written if they do."""
+"""The comparisons that must hold, and the writes to apply if they do."""
 
 
 def creation(spec: GroupSpec) -> Transaction:
-    """Ask for a group; its name must be free."""
+    """Create a group, if its name is free."""
     compare = [[TABLE, spec_key(spec.group), "missing", None]]
     writes = [["put", TABLE, spec_key(spec.group), spec.pack()]]
     if spec.name:
@@ -32,19 +30,19 @@ def creation(spec: GroupSpec) -> Transaction:
 
 
 def removal(group: bytes, reason: str) -> Transaction:
-    """Ask for the end of a group."""
+    """Request the removal of a group."""
     compare = [[TABLE, spec_key(group), "exists", None]]
     return compare, [["put", TABLE, REMOVAL + group, reason.encode()]]
 
 
 def freeing(spec: GroupSpec) -> Transaction:
-    """Free the name of a group that ends, unless another one has it by now."""
+    """Release the name of a removed group, unless another group has taken it meanwhile."""
     key = spec.name_key
     return [[TABLE, key, "value", spec.group]], [["delete", TABLE, key]]
 
 
 def succession(before: Term | None, own: NodeId) -> tuple[Term, Transaction]:
-    """Begin a term, after the one that is known."""
+    """Start the term after `before`, unless another node has done so first."""
     term = Term(1 if before is None else before.epoch + 1, own)
     if before is None:
         compare = [[TABLE, TERM, "missing", None]]
@@ -54,12 +52,12 @@ def succession(before: Term | None, own: NodeId) -> tuple[Term, Transaction]:
 
 
 def decision(term: Term, record: GroupRecord) -> Transaction:
-    """Write what a coordinator has decided, in its term only."""
+    """Save a coordinator's decision, if its term is still current."""
     return _in(term), [["put", TABLE, RECORD + record.group, pack_record(record)]]
 
 
 def forgetting(term: Term, group: bytes) -> Transaction:
-    """Delete all that there is of a group."""
+    """Delete the rows of a group, if the coordinator's term is still current."""
     assert len(group) == GROUP_ID_BYTES
     return _in(term), [["delete", TABLE, kind + group] for kind in (SPEC, RECORD, REMOVAL)]
 

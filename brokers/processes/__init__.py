@@ -1,22 +1,21 @@
-"""The processes of this node: drivers and workers, how they come in, what they print.
+"""The processes of a node: how drivers and workers start, connect, get messages and exit.
 
-What    Workers are forked from one zygote, so that a fresh one costs milliseconds.
-Never   decides what a worker runs.
+Workers are forked from a zygote that has already imported everything, so a new worker takes only
+milliseconds.
 
 Files (P = pure state machine, S = does I/O):
-
-    loop.py            S  descriptors to watch, the time, a way to wake the node
-    worker_pool.py     S  zygote and worker processes: start, reap, lifelines
-    hash_seed.py       S  one order of sets of strings in all workers of a cluster
-    jobs.py            P  which driver a worker serves
-    registry.py        S  the processes that are connected
-    outbox.py          P  what a machine commands, and what it wants said, in order
-    sender.py          S  what the node says to them, and by which way
-    deferred_calls.py  S  calls that name what nobody has told of yet
-    exit_status.py     S  how drivers ended, where their exit status alone tells
-    handshake.py       S  new connections: HELLO, who may stay
-    validation.py      P  a message of a process is held against its row
-    outcomes.py        S  outcomes that the node itself reports
-    log_forwarding.py  S  what workers print, on its way to drivers
-    log_rotation.py    S  log files of a node that stays, bounded
+    loop.py            S  the event loop's poller, clock and wakeup
+    worker_pool.py     S  the zygote and the worker processes: fork, output, signals, exit
+    hash_seed.py       S  one PYTHONHASHSEED for all workers of a cluster
+    jobs.py            P  the job and the owner in a worker's environment
+    registry.py        S  the table of connected processes
+    outbox.py          P  the ordered list of commands that a state machine emits
+    sender.py          S  sends messages and replies to local and remote processes
+    deferred_calls.py  S  defers RPCs that name an object or actor that is not known yet
+    exit_status.py     S  reads the exit status of drivers
+    handshake.py       S  accepts new connections and validates their HELLO
+    validation.py      P  validates the fields of a process's messages
+    outcomes.py        S  serializes errors that arise in the node
+    log_forwarding.py  S  forwards worker output to drivers, and folds repeated lines
+    log_rotation.py    S  bounds the size of a long-running node's log files
 """

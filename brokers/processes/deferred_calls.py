@@ -1,9 +1,8 @@
-"""Calls that came before what they name: put off until the streams have been read once more.
+"""Defers RPCs that name an unknown object or actor until all streams have been read again.
 
-What    Keeps them in the order in which they came, and has each handled a second time, which
-        counts. Those of a process that has died are handled before anybody is told of its death:
-        later, an object would be held or awaited for somebody who is gone.
-Never   reads a stream, or puts a call off twice.
+Another process may have announced the object on its own stream just before. Deferred RPCs keep
+their order, and each is deferred only once. Those of a dead process are handled before its death is
+announced; otherwise they would add a reference or a wait for a process that is gone.
 """
 
 from __future__ import annotations
@@ -13,40 +12,40 @@ from collections.abc import Callable
 from .registry import Process
 
 Call = tuple[Process, bytes]
-"""Who calls, and the packed message."""
+"""The calling process and the packed message."""
 
 
 class EarlyCalls:
-    """The early calls of one node.
+    """The deferred RPCs of one node.
 
     Args:
-        handle: obeys a call; it may ask put_off() for more time.
+        handle: handles an RPC. It may call defer().
     """
 
     def __init__(self, handle: Callable[[Process, bytes], None]) -> None:
         self._handle = handle
         self.waiting: list[Call] = []
-        """Until the streams have been read once more."""
+        """The RPCs that wait for the next read of the streams."""
         self._due: list[Call] = []
-        """While they are read."""
+        """The RPCs that are handled after the read that is in progress."""
         self._is_second = False
 
     def put_off(self, process: Process, packed: bytes) -> bool:
-        """Keep a call for later; False: it was put off before, and is to be obeyed now."""
+        """Defer an RPC. Return False if it was deferred before and must be handled now."""
         if self._is_second:
             return False
         self.waiting.append((process, packed))
         return True
 
     def look_again(self, read: Callable[[], None]) -> None:
-        """Read the streams, then handle what has waited for that."""
+        """Read the streams, then handle the RPCs that waited for that."""
         self._due, self.waiting = self.waiting, []
         read()
         due, self._due = self._due, []
         self._handle_now(due)
 
     def hear_out(self, process: Process) -> None:
-        """A process has died: what it has called is handled as long as it counts as alive."""
+        """Handle the deferred RPCs of a dead process while it still counts as alive."""
         own = [call for call in (*self._due, *self.waiting) if call[0] is process]
         if own:
             self._due = [call for call in self._due if call[0] is not process]

@@ -1,8 +1,8 @@
-"""The exit status of programs: it comes after their last word.
+"""Reads the exit status of drivers, which is known only after their last message.
 
-What    Holds a descriptor of each driver that ends, and says when it has ended how it did: the
-        kernel knows (PIDFD_GET_INFO, since Linux 6.15), and so does /proc until its parent asks.
-Never   waits for a program; takes a status that nobody knows for a failure.
+The node holds a pidfd for each exiting driver. When the process has ended, the status comes from
+/proc if the parent has not reaped it yet, and otherwise from PIDFD_GET_INFO (Linux 6.15 and later).
+An unknown status counts as success.
 """
 
 from __future__ import annotations
@@ -24,33 +24,30 @@ _ASKS_EXIT = 1 << 3
 _EXIT_CODE_AT = 60
 
 Ended = Callable[[bool], None]
-"""Called with whether it has failed."""
+"""Called with whether the driver has failed."""
 
 
 class Exits:
-    """Of this node's drivers.
-
-    Args:
-        loop: of the node.
-    """
+    """The exiting drivers of one node."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         self._descriptors: dict[bytes, tuple[int, int]] = {}
-        """And the pid, by driver."""
+        """The pidfd and the pid of each driver."""
         self._awaited: dict[bytes, Ended] = {}
 
     def ends(self, driver: bytes, pid: int) -> None:
-        """A driver has said its last word, and lives still."""
-        with contextlib.suppress(OSError):  # Some containers forbid it, and old kernels have none.
+        """Open a pidfd for a driver that has said GOODBYE and is still alive."""
+        # Some containers forbid pidfds, and old kernels lack them.
+        with contextlib.suppress(OSError):
             self._descriptors[driver] = pidfd_open(pid), pid
 
-    def left(self, driver: bytes, ended: Ended) -> None:
-        """Its session is over: call back when the process is, or now where that can't be seen."""
+    def left(self, driver: bytes, callback: Ended) -> None:
+        """Call back when a disconnected driver has exited, or at once if that cannot be observed."""
         if driver not in self._descriptors:
-            ended(False)
+            callback(False)
             return
-        self._awaited[driver] = ended
+        self._awaited[driver] = callback
         self._loop.watch(self._descriptors[driver][0], partial(self._has_ended, driver))
 
     def _has_ended(self, driver: bytes) -> None:
@@ -61,7 +58,7 @@ class Exits:
         self._awaited.pop(driver)(failed)
 
     def close(self) -> None:
-        """The node ends before they do."""
+        """Stop waiting, and report the remaining drivers as successful."""
         for driver, (descriptor, _pid) in self._descriptors.items():
             self._loop.unwatch(descriptor)
             os.close(descriptor)
@@ -71,7 +68,7 @@ class Exits:
 
 
 def _status(descriptor: int, pid: int) -> int:
-    """Return the status of a process that has ended, as waitpid() does; 0 where nobody knows."""
+    """Return the status of an ended process in the format of waitpid(), or 0 if it is unknown."""
     with contextlib.suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
         fields = file.read().rpartition(b")")[2].split()
         if fields[0] == b"Z":

@@ -1,9 +1,9 @@
-"""The node's door: unix connections until they have said who they are.
+"""Accepts unix connections and validates their HELLO before handing them to the node.
 
-What    Accepts, waits for HELLO, checks it, and hands the connection to the node. Who says
-        something else, nothing for too long, or claims to be somebody who is here already is
-        refused and counted; so is everybody while no descriptor is left.
-Never   keeps a descriptor that a stranger sends, or more than a few bytes of what it says.
+A connection is rejected and counted if it sends anything else, stays silent for too long, or claims
+the id of a connected process. All connections are rejected while the node has no file descriptor
+left. Before its HELLO, a peer cannot make the node keep a descriptor or buffer more than a few
+bytes.
 """
 
 from __future__ import annotations
@@ -31,28 +31,24 @@ from .worker_pool import Workers
 
 _REPORTED_MAX = 5
 _REASONS_MAX = 20
-"""Lines in the log between two sweeps: of each reason, and reasons."""
+"""The limits on log lines between two ticks: the lines per reason above, and here the number of
+reasons."""
 
 
 _Hello = tuple[str, bytes, int, dict[str, Any]]
-"""Role, identity, pid and details."""
+"""The role, the process id, the pid and the details."""
 
 
 class _DiedEarlyError(errors.RemoteProtocolError):
-    """A process was killed before it could say who it is: no fault of its."""
+    """A process was killed before it completed the handshake. This is not counted as a rejection."""
 
 
 class Reception:
-    """Connections that have not said HELLO.
+    """The connections that have not completed the handshake.
 
     Args:
-        node: whose door this is.
-        directory: of that node, where the sockets of its processes are.
-        joined: called with (stream, role, identity, pid, details) for each HELLO that is in order.
-        loop: of the node.
-        listener: where they connect.
-        processes: those that are in.
-        workers: those that were forked.
+        directory: the node's directory, which contains the sockets of its processes.
+        joined: called with (stream, role, process_id, pid, details) for each valid HELLO.
     """
 
     def __init__(
@@ -76,12 +72,12 @@ class Reception:
         self._joined = joined
         self._waiting: dict[unix_stream.Channel, float] = {}
         self._hellos: dict[unix_stream.Channel, _Hello] = {}
-        """Of those that the node has no descriptor for yet."""
+        """The valid HELLOs that wait because the node has no descriptor for them yet."""
         self._reported: dict[str, int] = {}
         loop.watch(self.listener.fileno(), self._accept)
 
     def _accept(self) -> None:
-        lacked = self.listener.refused
+        refused_before = self.listener.refused
         while (stream := self.listener.accept()) is not None:
             stream.message_bytes_max = HELLO_BYTES_MAX
             self._waiting[stream] = self._loop.now + HELLO_TIMEOUT_S
@@ -90,11 +86,11 @@ class Reception:
                 oldest = next(iter(self._waiting))
                 self._refuse(oldest, "too many connections that say nothing")
             if stream in self._waiting:
-                # What it has said already came before any message of this wake.
+                # Read at once: its data may precede the messages of this iteration.
                 self._read(stream)
-        if self.listener.refused > lacked:
+        if self.listener.refused > refused_before:
             self._count(
-                self.listener.refused - lacked,
+                self.listener.refused - refused_before,
                 "no file descriptor is left for a"
                 " connection: raise the limit (ulimit -n) before starting the node",
             )
@@ -120,31 +116,36 @@ class Reception:
         self._admit(stream)
 
     def _admit(self, stream: unix_stream.Channel) -> None:
-        """Hand a connection to the node; sweep() does it where there is no descriptor yet."""
-        role, identity, pid, details = self._hellos[stream]
+        """Hand a connection to the node. If no descriptor is free, tick() tries again."""
+        role, process_id, pid, details = self._hellos[stream]
         try:
-            self._joined(stream, role, identity, pid, details)
+            self._joined(stream, role, process_id, pid, details)
         except OSError as error:
             if not is_shortage(error):
                 raise
             return
         del self._waiting[stream], self._hellos[stream]
         stream.message_bytes_max = CHANNEL_MESSAGE_BYTES_MAX
-        # What came right behind its HELLO has been read from the socket, and no poll tells of it.
+        # Data that followed the HELLO has already left the socket, so no poll would report it.
         self._loop.callbacks[stream.fileno()]()
 
     def _check(self, message: list[Any], peer_pid: int) -> _Hello:
-        """Return (role, identity, pid, details), or raise RemoteProtocolError.
+        """Validate a HELLO and return its fields, or raise RemoteProtocolError.
 
-        ``peer_pid`` is the kernel's word: ids lie open in the names of files, and who has one
-        must not be taken for the process it belongs to.
+        ``peer_pid`` comes from the kernel. Process ids are visible in file names, so knowing an id
+        does not prove that the peer is that process.
         """
         if message[frames.KIND] != messages.HELLO:
             raise errors.RemoteProtocolError("a connection that does not begin with HELLO")
-        identity, role, pid, details = message[frames.FIELDS]
-        if type(identity) is not bytes or len(identity) != 8 or type(pid) is not int or pid <= 0:
+        process_id, role, pid, details = message[frames.FIELDS]
+        if (
+            type(process_id) is not bytes
+            or len(process_id) != 8
+            or type(pid) is not int
+            or pid <= 0
+        ):
             raise errors.RemoteProtocolError("HELLO with a malformed process id or pid")
-        if node_of(identity) != self._node or identity == self._node:
+        if node_of(process_id) != self._node or process_id == self._node:
             raise errors.RemoteProtocolError(
                 "HELLO with an id that is not of this node: it must begin with the first 4 bytes"
                 " of the node's, and not be the node's own"
@@ -152,29 +153,33 @@ class Reception:
         if type(details) is not dict or not all(type(name) is str for name in details):
             raise errors.RemoteProtocolError("HELLO with malformed details")
         processes = self._processes
-        if processes.has_left(identity):
-            raise _DiedEarlyError("its other connection has told of its death")
-        known = processes.by_id.get(identity)
+        if processes.has_left(process_id):
+            raise _DiedEarlyError("its other connection has already reported its death")
+        known = processes.by_id.get(process_id)
         if role == "calls":
             if known is None or known.calls is not None:
-                raise errors.RemoteProtocolError("HELLO for calls of nobody, or a second time")
+                raise errors.RemoteProtocolError(
+                    "HELLO for the RPC stream of an unknown process, or a second time"
+                )
             if peer_pid != known.lifeline.peer_pid:
-                raise errors.RemoteProtocolError(f"HELLO for the calls of {known}, by another")
-            return role, identity, pid, details
+                raise errors.RemoteProtocolError(
+                    f"HELLO for the RPC stream of {known}, by another process"
+                )
+            return role, process_id, pid, details
         if known is not None:
-            raise errors.RemoteProtocolError(f"HELLO of {known}, who is here already")
+            raise errors.RemoteProtocolError(f"HELLO of {known}, which is already connected")
         if role == "worker":
-            if identity not in processes.starting:
-                raise errors.RemoteProtocolError("HELLO of a worker that nobody forked")
-            forked = self._workers.by_process.get(identity)
+            if process_id not in processes.starting:
+                raise errors.RemoteProtocolError("HELLO of a worker that this node did not fork")
+            forked = self._workers.by_process.get(process_id)
             if peer_pid and forked is not None and forked.pid not in (0, peer_pid):
                 raise errors.RemoteProtocolError("HELLO of a worker, by another process")
         elif role not in ("driver", "observer"):
             raise errors.RemoteProtocolError("HELLO in a role that does not exist")
-        # The place follows from the identity: what a process says of it is not believed.
-        details["endpoint"] = node_sockets.ipc_endpoint(self._directory, identity.hex())
+        # The endpoint is derived from the process id. The peer's own claim is not trusted.
+        details["endpoint"] = node_sockets.ipc_endpoint(self._directory, process_id.hex())
         self._check_details(details)
-        return role, identity, pid, details
+        return role, process_id, pid, details
 
     def _check_details(self, details: dict[str, Any]) -> None:
         for name in ("cwd", "entrypoint", "namespace"):
@@ -205,17 +210,17 @@ class Reception:
     def _count(self, count: int, reason: str) -> None:
         self.refused += count
         reported = self._reported.get(reason, 0)
-        # A flood of strangers must not fill the disk, nor hide what is said of another.
+        # A flood of connections must neither fill the disk nor hide the other reasons.
         if reported < _REPORTED_MAX and len(self._reported) < _REASONS_MAX:
             self._reported[reason] = reported + 1
             print(f"refused {count} connections: {reason}", flush=True)
 
     def sweep(self, now: float) -> None:
-        """Refuse those that have said nothing for too long; called twice a second."""
+        """Retry waiting HELLOs and reject connections that have timed out. Called twice a second."""
         self._reported.clear()
         for stream, (_role, process_id, _pid, _details) in list(self._hellos.items()):
             if process_id in self._processes.by_id:
-                self._refuse(stream, "HELLO of somebody who has come meanwhile")
+                self._refuse(stream, "HELLO with the id of a process that has connected meanwhile")
             else:
                 self._admit(stream)
         for stream in [stream for stream, until in self._waiting.items() if until < now]:
@@ -223,7 +228,7 @@ class Reception:
             self._refuse(stream, f"{reason} within {HELLO_TIMEOUT_S} s")
 
     def close(self) -> None:
-        """Accept nobody any more."""
+        """Stop accepting, and close the pending connections."""
         self._loop.unwatch(self.listener.fileno())
         self.listener.close()
         for stream in list(self._waiting):

@@ -1,9 +1,8 @@
-"""The hash seed of this node's workers: the same in all workers of a cluster.
+"""Gives all workers of a cluster the same PYTHONHASHSEED.
 
-What    Sets of strings have one order wherever a task runs, also after a node has started again:
-        the seed comes from what all nodes of a cluster have known since it was made, and nobody
-        else knows.
-Never   overrules PYTHONHASHSEED of who has started the node.
+Sets of strings then have the same order wherever a task runs, even after a node restarts. The seed
+derives from a value that all nodes have had since the cluster was created and that outsiders do not
+know. A PYTHONHASHSEED in the node's own environment takes precedence.
 """
 
 from __future__ import annotations
@@ -20,27 +19,28 @@ _BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 
 def zygote_environment(directory: str, cluster: dict[str, Any]) -> dict[str, str]:
-    """Return the variables that the zygote of a node starts with.
+    """Return the environment variables for a node's zygote.
 
     Args:
-        directory: the node's.
-        cluster: the settings of its cluster; {}: it has none.
+        directory: the node's directory.
+        cluster: the node's cluster settings, or {} for a standalone node.
     """
-    # Python reads the variable as it starts: the zygote can't wait until its node has joined.
+    # Python reads the variable at startup, and the zygote cannot wait until its node has joined.
     return {VARIABLE: str(crc32(_source(directory, cluster).encode())), **os.environ}
 
 
 def _source(directory: str, cluster: dict[str, Any]) -> str:
-    """Return what the nodes of one cluster have in common, and others have not."""
+    """Return a string that the nodes of one cluster share and other nodes do not."""
     keys = cluster.get("keys")
     if keys is None:
-        # Without keys all nodes are on this machine. One that is alone shares with its next life.
+        # Without keys, all nodes are on this host. A standalone node keeps its seed across
+        # restarts.
         return _boot_id() + ("" if cluster else os.path.abspath(directory))
     try:
         plain, _seen = key_files.read(keys)
         return str(plain["roster"]["cluster"])
     except (SecurityError, LookupError, TypeError):
-        return ""  # The node ends in a moment, with the reason: it needs these keys itself.
+        return ""  # The node needs these keys too, so it will exit and report the error.
 
 
 def _boot_id() -> str:
@@ -48,4 +48,5 @@ def _boot_id() -> str:
         with open(_BOOT_ID) as file:
             return file.read()
     except OSError:
-        return ""  # Where /proc is not the kernel's own: the same on all nodes of this machine.
+        # /proc is emulated. The empty string is still the same for all nodes on this host.
+        return ""

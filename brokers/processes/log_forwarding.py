@@ -1,9 +1,8 @@
-"""What workers print, on its way to the drivers they work for.
+"""Forwards the output of workers to the driver of their job.
 
-What    Lines are gathered in a wake and sent at its end: to the log of a node that stays, to the
-        drivers of their job here, or to the job's home. A driver that does not read loses lines,
-        and is told how many.
-Never   keeps lines for a driver beyond its bound.
+Lines are collected during an event loop iteration and sent at its end, to a local driver or to the
+driver's node. A long-running node also writes them to its log. The backlog of each driver is
+bounded: a driver that does not read loses lines, and is told how many.
 """
 
 from __future__ import annotations
@@ -20,26 +19,24 @@ from .registry import Process
 from .sender import Post
 from .worker_pool import WorkerProcess
 
-# Equal lines that follow each other: one line, and how many there were.
-#
-# What    RepeatedLines shows the first of them at once and counts the others, whichever worker
-# prints         them, until another line comes or somebody wants to know.
-# Never   loses a line: what is not shown is in the count.
-
 Line = tuple[str, bool, str]
-"""Who has printed it, whether to stderr, and the text."""
+"""The label of the worker, whether the line went to stderr, and the text."""
 
 
 class RepeatedLines:
-    """What the workers of one program have printed last."""
+    """Folds consecutive equal lines of one job into one line and a count.
+
+    The first line is shown at once. Repetitions from any worker are counted until a different line
+    arrives or flush() is called.
+    """
 
     def __init__(self) -> None:
         self._last: Line | None = None
         self._more = 0
-        """Equal lines since the last one was shown."""
+        """The number of repetitions since the line was last shown."""
 
     def fold(self, lines: list[Line]) -> list[Line]:
-        """Return what there is to show of new lines."""
+        """Return the lines to show, with repetitions held back."""
         shown: list[Line] = []
         for line in lines:
             _label, _is_stderr, text = line
@@ -53,82 +50,81 @@ class RepeatedLines:
         return shown
 
     def counted(self) -> list[Line]:
-        """Return the line that stands for those that were not shown, if there are any."""
+        """Return a line that summarizes the repetitions held back, if there are any."""
         more, self._more = self._more, 0
         if not more or self._last is None:
             return []
-        who, is_stderr, text = self._last
-        return [(who, is_stderr, text if more == 1 else f"{text} [{more} times more]")]
+        label, is_stderr, text = self._last
+        return [(label, is_stderr, text if more == 1 else f"{text} [{more} times more]")]
 
 
 def _said(line: Line) -> tuple[str, bool, str]:
-    """Return what equal lines have in common: a worker's pid stands behind the last blank."""
-    who, is_stderr, text = line
-    return who.rpartition(" ")[0], is_stderr, text
+    """Return the key for comparing lines. It omits the pid, which is the label's last word."""
+    label, is_stderr, text = line
+    return label.rpartition(" ")[0], is_stderr, text
 
 
 class PrintedLines:
-    """The lines of one node's workers.
+    """Routes the output of one node's workers.
 
     Args:
-        node: whose workers they are.
-        post: to its drivers, and to other nodes.
-        drivers: of this node.
-        job_of: returns the job of a worker in hex, "" for none.
-        log: of a node that stays; None: it has none.
+        job_of: returns the job of a worker in hex, or "".
+        log: the file for worker output, or None for an embedded node.
     """
 
     def __init__(
         self,
         node: NodeId,
-        post: Post,
+        sender: Post,
         drivers: Mapping[ProcessId, Process],
         *,
         job_of: Callable[[ProcessId], str],
         log: OutputLog | None,
     ) -> None:
         self._node = node
-        self._post = post
+        self._post = sender
         self._drivers = drivers
         self._job_of = job_of
         self._log = log
         self.gathered: dict[str, list[Line]] = {}
-        """By job."""
+        """The unsent lines, by job."""
         self._repeated: dict[str, RepeatedLines] = {}
-        """By job, of those whose driver is here."""
+        """By job, for the jobs whose driver is on this node."""
 
     def add(self, worker: WorkerProcess, is_stderr: bool, lines: list[str]) -> None:
-        """A worker has printed this."""
-        others = worker.label or "worker"  # C code says no name: the node knows what it sent last.
+        """Collect lines that a worker has printed."""
+        # Output of C code has no name, so use the last task's.
+        default_name = worker.label or "worker"
         self.gathered.setdefault(self._job_of(worker.process), []).extend(
-            (f"{name or others} {worker.pid}", is_stderr, text) for name, text in map(split, lines)
+            (f"{name or default_name} {worker.pid}", is_stderr, text)
+            for name, text in map(split, lines)
         )
 
     def send(self) -> None:
-        """Send what was gathered to the drivers it is for."""
+        """Send the collected lines to their drivers."""
         gathered, self.gathered = self.gathered, {}
         for job, lines in gathered.items():
             if self._log is not None:
                 self._log.write(lines)
-            home = node_of(bytes.fromhex(job)) if job else self._node
-            if home != self._node:
-                self._post.send(home, peer_messages.OUTPUT, job, lines)
+            driver_node = node_of(bytes.fromhex(job)) if job else self._node
+            if driver_node != self._node:
+                self._post.send(driver_node, peer_messages.OUTPUT, job, lines)
             else:
                 self.show(job, lines)
 
     def show(self, job: str, lines: list[Line], *, option: str = "log") -> None:
-        """Send lines to a job's driver, those of no job to all, unless an option of it is off."""
+        """Send lines to a job's local driver, unless it has turned `option` off."""
         if job and option == "log":
             lines = self._repeated.setdefault(job, RepeatedLines()).fold(lines)
             if not lines:
                 return
         for driver in self._drivers.values():
-            # A worker that serves no job yet prints of zray's own trouble: all hear it.
+            # Output of a worker without a job is about zray itself, so all drivers get it.
             if driver.details.get(option, True) and job in ("", driver.identity.hex()):
                 self._tell(driver, lines)
 
     def count(self, job: str = "") -> None:
-        """Say how often lines were repeated since somebody asked: of a job, or of all."""
+        """Report the repetitions that are held back, for one job or for all."""
         for each in [job] if job else list(self._repeated):
             driver = self._drivers.get(bytes.fromhex(each))
             if driver is None:

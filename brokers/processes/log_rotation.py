@@ -1,9 +1,4 @@
-"""What a node that stays writes to disk of its own and its workers' output, bounded.
-
-What    OutputLog appends workers' lines to ``workers.log``; bound_log() does the same for a file
-        that somebody else holds open for appending, such as this process's stderr.
-Never   keeps more than two files of LOG_BYTES_MAX each.
-"""
+"""Log rotation for a long-running node: each log keeps at most two files of LOG_BYTES_MAX."""
 
 from __future__ import annotations
 
@@ -19,23 +14,22 @@ _KEPT_BYTES = 64 * 1024
 
 
 class OutputLog:
-    """The file ``workers.log`` of a node's directory.
+    """The file ``workers.log`` in a node's directory.
 
     Args:
-        directory: the node's directory.
-        max_bytes: size at which the file is moved to ``workers.log.1``.
+        max_bytes: the size at which the file is moved to ``workers.log.1``.
     """
 
     def __init__(self, directory: str, max_bytes: int = LOG_BYTES_MAX) -> None:
         self._path = os.path.join(directory, "workers.log")
         self._max_bytes = max_bytes
-        # Without a buffer: what a full disk did not take would fail again when the file is closed.
+        # Unbuffered, because data that a full disk rejected would fail again in close().
         self._file = open(self._path, "ab", buffering=0)  # noqa: SIM115
 
     def write(self, lines: list[tuple[str, bool, str]]) -> None:
-        """Append lines as (label, is_stderr, text), with the time and the label in front.
+        """Append (label, is_stderr, text) lines, each prefixed with the time and its label.
 
-        A disk that is full costs the lines, not the node.
+        If the disk is full, the lines are lost and the node continues.
         """
         stamp = time.strftime(TIME_FORMAT)
         text = "".join(f"{stamp} ({label}) {line}\n" for label, _is_stderr, line in lines)
@@ -47,22 +41,22 @@ class OutputLog:
             print(f"workers.log: {len(lines)} lines lost: {error}", flush=True)
 
     def _rotate(self) -> None:
-        with contextlib.suppress(FileNotFoundError):  # It was moved, and no new one could be made.
+        # An earlier rotation moved it and failed to create a new one.
+        with contextlib.suppress(FileNotFoundError):
             os.replace(self._path, self._path + ".1")
         fresh = open(self._path, "ab", buffering=0)  # noqa: SIM115
         self._file.close()
         self._file = fresh
 
     def close(self) -> None:
-        """Close the file."""
         self._file.close()
 
 
 def bound_log(path: str, max_bytes: int = LOG_BYTES_MAX) -> None:
-    """Move what a log holds to ``path.1`` once it is larger than ``max_bytes``.
+    """Rotate a log that is open for appending, by copying it to ``path.1`` and truncating it.
 
-    Whoever holds it open for appending goes on at its new beginning. Where the disk has no room for
-    a copy, the log keeps its last lines only: it would else take what room there is left.
+    If the disk has no space for the copy, the log keeps only its last lines, so that it does not
+    use up the remaining space.
     """
     try:
         size = os.stat(path).st_size

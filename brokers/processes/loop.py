@@ -1,8 +1,4 @@
-"""The loop of a node, as its rooms see it: descriptors to watch, the time, a way to wake it.
-
-What    Calls back who watches a descriptor that is readable. The order of a wake is node.py's.
-Never   knows what a descriptor brings; blocks but in poll().
-"""
+"""The poller, clock and wakeup of a node's event loop. brokers/node.py runs the loop itself."""
 
 from __future__ import annotations
 
@@ -14,40 +10,39 @@ from zray.net.wakeup_fd import Wake
 
 
 class Loop:
-    """What one node polls, and the time of its present wake.
+    """The descriptors that a node polls, and the time of the current iteration.
 
     Args:
-        poller: of new_poller().
-        wake: its set() ends a poll from another thread, or from the handler of a signal.
-        now: as time.monotonic() has it.
+        poller: a poller from new_poller().
+        wakeup: interrupts a poll from another thread or from a signal handler.
+        now: the value of time.monotonic().
     """
 
-    def __init__(self, poller: select.epoll, wake: Wake, now: float) -> None:
+    def __init__(self, poller: select.epoll, wakeup: Wake, now: float) -> None:
         self.now = now
-        """When this wake began: whoever has to do with time takes it from here."""
+        """The time at which this iteration began. All parts of the node use it as their clock."""
         self.stopping: str | None = None
-        """Why the node ends after this wake."""
+        """The reason why the node stops after this iteration, or None."""
         self.stirred = False
-        """Whether a wake of ``carriers`` alone has changed something after all, see watch()."""
+        """Whether an iteration that only relayed messages has changed local state after all."""
         self.carriers: set[int] = set()
-        """Descriptors of which most wakes change nothing here."""
-        self.wake = wake
+        """The descriptors whose events usually only relay messages. See watch()."""
+        self.wake = wakeup
         self.poll = poller.poll
         self.register, self.modify = poller.register, poller.modify
         self.callbacks: dict[int, Callable[[], None]] = {}
         self._poller = poller
-        self.watch(wake.fileno(), wake.clear)
+        self.watch(wakeup.fileno(), wakeup.clear)
 
     def watch(
         self, descriptor: int, callback: Callable[[], None], *, carries: bool = False
     ) -> None:
-        """Call back whenever the descriptor is readable.
+        """Call back whenever the descriptor is readable. The callback must not block.
 
         Args:
-            descriptor: to poll.
-            callback: never blocks.
-            carries: it sets ``stirred`` where it does anything but pass on what processes of two
-                nodes say to each other.
+            may_only_relay: the callback sets ``is_dirty`` if it does anything but relay messages
+                between the processes of two nodes. That lets the node skip the rest of the
+                iteration.
         """
         self.callbacks[descriptor] = callback
         if carries:
@@ -61,16 +56,15 @@ class Loop:
             self.carriers.discard(descriptor)
 
     def call_back(self, ready: list[tuple[int, int]]) -> None:
-        """Call those who watch what poll() has found readable."""
+        """Run the callbacks of the descriptors that poll() has returned."""
         for descriptor, _events in ready:
             callback = self.callbacks.get(descriptor)
             if callback is not None:
                 callback()
 
     def stop(self, reason: str) -> None:
-        """End after this wake."""
+        """Stop the node after this iteration."""
         self.stopping = reason
 
     def close(self) -> None:
-        """Watch nothing any more."""
         self._poller.close()

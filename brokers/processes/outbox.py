@@ -1,9 +1,8 @@
-"""What a machine commands, in order; what is only a message is one line.
+"""The ordered list of commands that a state machine emits.
 
-What    An Outbox is the list of a machine's commands. Those that do more than speak are classes
-        of the machine's own; tell() and send() add messages. The shell performs all of them in
-        the order in which they were added: who is told first is a decision of the machine.
-Never   packs or sends.
+A state machine defines classes for its own commands, and adds plain messages with notify() and
+send(). The I/O layer carries everything out in the order in which it was added, so the state
+machine controls the order of messages.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ Command = TypeVar("Command")
 
 @define
 class Tell:
-    """A message on a process's lifeline."""
+    """A message on a process's control channel."""
 
     peer: bytes
     kind: int
@@ -26,7 +25,7 @@ class Tell:
 
 @define
 class Send:
-    """A message to a process's mailbox, or to another node."""
+    """A message to a process's transport, or to another node."""
 
     peer: bytes
     kind: int
@@ -35,20 +34,20 @@ class Send:
 
 
 class Outbox(list[Command | Tell | Send], Generic[Command]):
-    """The commands of one machine that nobody has performed yet."""
+    """The pending commands of one state machine."""
 
     __slots__ = ()
 
     def tell(self, process: bytes, kind: int, *fields: Any) -> None:
-        """Have a message written to a process's lifeline."""
+        """Queue a message for a process's control channel."""
         self.append(Tell(process, kind, fields))
 
     def send(self, peer: bytes, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
-        """Have a message sent to a process's mailbox, or to another node."""
+        """Queue a message for a process's transport, or for another node."""
         self.append(Send(peer, kind, fields, payloads))
 
     def take(self) -> list[Command | Tell | Send]:
-        """Return all that has gathered, and begin anew."""
+        """Remove and return all commands."""
         taken = self[:]
         self.clear()
         return taken

@@ -1,8 +1,4 @@
-"""Outcomes that the node itself reports.
-
-What    error_outcome() of an error that arose in the node, not in a user's code.
-Never   reports what a task raised: the worker that ran it has done so.
-"""
+"""Serializes errors that arise in the node rather than in user code."""
 
 from __future__ import annotations
 
@@ -11,5 +7,4 @@ from zray.serialization.exceptions import encode_exception
 
 
 def error_outcome(error: BaseException) -> bytes:
-    """Return the outcome of an error that the node itself reports."""
     return outcome.error(encode_exception(error, where="node"))

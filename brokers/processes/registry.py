@@ -1,8 +1,4 @@
-"""The processes connected to a node.
-
-What    One record a process: its streams, its role, whom to tell of its death.
-Never   sends.
-"""
+"""The table of processes that are connected to a node."""
 
 from __future__ import annotations
 
@@ -15,7 +11,7 @@ _GONE_MAX = 1000
 
 
 class Process:
-    """A driver, a worker or an observer that said HELLO."""
+    """A driver, worker or observer that has completed the handshake."""
 
     __slots__ = (
         "acquainted",
@@ -34,62 +30,74 @@ class Process:
     )
 
     def __init__(
-        self, identity: bytes, role: str, pid: int, lifeline: Channel, details: dict[str, Any]
+        self,
+        process_id: bytes,
+        role: str,
+        pid: int,
+        control_channel: Channel,
+        details: dict[str, Any],
     ) -> None:
-        self.identity = identity
+        self.identity = process_id
         self.role = role
         self.pid = pid
-        self.lifeline = lifeline
+        self.lifeline = control_channel
         self.calls: Channel | None = None
         self.details = details
         self.acquainted: set[bytes] = set()
-        """Processes that were told where this one is, or whose tasks it ran."""
+        """The processes to notify of this one's death: those that were given its endpoint, and
+        those whose tasks it ran."""
         self.said_goodbye = False
         self.has_failed = False
         self.is_done = False
-        """It has said that all it had submitted has an outcome."""
+        """The process has reported that all its submitted tasks have an outcome."""
         self.dropped_lines = 0
         self.locate_ticket = 0
         self.knows_job = False
-        """A worker that was told where its job imports from."""
+        """The worker has been sent its job's details, such as the import path."""
 
     def __repr__(self) -> str:
         return f"{self.role} {self.identity.hex()} (pid {self.pid})"
 
 
 class Processes:
-    """All of them."""
+    """The connected and the starting processes of one node."""
 
     def __init__(self) -> None:
         self.by_id: dict[bytes, Process] = {}
         self.by_routing_id: dict[bytes, Process] = {}
-        """Those that send to the inbox, by what their messages show."""
+        """The processes that send to the node's inbox, by the routing id on their messages."""
         self._gone: deque[bytes] = deque(maxlen=_GONE_MAX)
         self.drivers: dict[bytes, Process] = {}
         self.starting: dict[bytes, float] = {}
         self.waiting_for_function: dict[bytes, list[Process]] = {}
         self.jobs: dict[str, dict[str, Any]] = {}
-        """Where a job's workers import from, by job in hex; kept while it has workers."""
+        """The details that workers need about each job, by job id in hex. An entry stays while the
+        job has workers."""
 
-    def forked(self, identity: bytes, now: float) -> None:
-        """A worker is on its way."""
-        self.starting[identity] = now
+    def forked(self, process_id: bytes, now: float) -> None:
+        """Record a worker that is starting."""
+        self.starting[process_id] = now
 
     def starting_before(self, then: float) -> list[bytes]:
-        """Return workers forked before ``then`` that have not said HELLO."""
-        return [identity for identity, since in self.starting.items() if since < then]
+        """Return the workers that were forked before ``then`` and have not sent HELLO."""
+        return [process_id for process_id, since in self.starting.items() if since < then]
 
     def join(
-        self, identity: bytes, role: str, pid: int, lifeline: Channel, details: dict[str, Any]
+        self,
+        identity: bytes,
+        role: str,
+        pid: int,
+        control_channel: Channel,
+        details: dict[str, Any],
     ) -> Process:
-        """HELLO: record a process."""
-        process = Process(identity, role, pid, lifeline, details)
+        """Register a process that has sent a valid HELLO."""
+        process = Process(identity, role, pid, control_channel, details)
         self.by_id[identity] = process
         self.starting.pop(identity, None)
         return process
 
     def driver_joined(self, process: Process) -> None:
-        """A driver is here: its job begins."""
+        """Register a driver and start its job."""
         self.drivers[process.identity] = process
         job = process.identity.hex()
         self.jobs[job] = {
@@ -102,22 +110,22 @@ class Processes:
         }
 
     def forget_jobs(self, living: set[str]) -> None:
-        """Keep the jobs of the drivers that are here and those named, which still have workers."""
-        living = living | {identity.hex() for identity in self.drivers}
+        """Forget all jobs except those in `living` and those of connected drivers."""
+        living = living | {process_id.hex() for process_id in self.drivers}
         self.jobs = {job: details for job, details in self.jobs.items() if job in living}
 
-    def leave(self, identity: bytes) -> None:
+    def leave(self, process_id: bytes) -> None:
         """Forget a dead process."""
-        started = self.starting.pop(identity, None) is not None
-        if self.by_id.pop(identity, None) is not None or started:
-            self._gone.append(identity)
-        self.drivers.pop(identity, None)
+        started = self.starting.pop(process_id, None) is not None
+        if self.by_id.pop(process_id, None) is not None or started:
+            self._gone.append(process_id)
+        self.drivers.pop(process_id, None)
 
-    def has_left(self, identity: bytes) -> bool:
-        """Return whether this process has died lately: a last message of its may still come."""
-        return identity in self._gone
+    def has_left(self, process_id: bytes) -> bool:
+        """Return whether a process has died recently, so that its last messages may still arrive."""
+        return process_id in self._gone
 
-    def drop_classes(self, identity: bytes) -> None:
-        """Forget what a dead process waited for."""
+    def drop_classes(self, process_id: bytes) -> None:
+        """Remove a dead process from the lists of those that wait for a function."""
         for waiters in self.waiting_for_function.values():
-            waiters[:] = [process for process in waiters if process.identity != identity]
+            waiters[:] = [process for process in waiters if process.identity != process_id]

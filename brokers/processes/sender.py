@@ -1,8 +1,7 @@
-"""What a node says to processes: in their mailboxes, on their lifelines, in answer to their calls.
+"""Sends a node's messages to processes: by transport, by control channel, or as RPC replies.
 
-What    Finds the way to each: its own socket and streams, or, for those of other nodes and for
-        workers that are lent to this one, whatever Elsewhere is set.
-Never   blocks on one of them: what the kernel does not take leaves when it can.
+Messages for other nodes and their processes go through the RemoteSender. Sending never blocks: data
+that the kernel does not accept is sent when the socket becomes writable.
 """
 
 from __future__ import annotations
@@ -25,30 +24,27 @@ from .registry import Process, Processes
 
 
 class Packed(bytes):
-    """An answer whose value is packed already, a little at a time."""
+    """A reply value that has already been packed incrementally."""
 
 
 class Elsewhere(Protocol):
-    """The ways to processes that are not of this node."""
+    """The route to processes on other nodes."""
 
     @property
     def borrowed(self) -> Mapping[bytes, Process]:
-        """Workers of other nodes that work for this one."""
+        """The workers that this node has leased from other nodes."""
 
     def to_process(self, peer: bytes, header: bytes, payloads: tuple[bytes, ...]) -> bool:
-        """Send to a process of another node, or to that node."""
+        """Send to another node, or to one of its processes."""
 
 
 class Post:
-    """The ways from one node to processes.
+    """Routes the messages of one node to processes.
 
     Args:
-        node: whose.
-        loop: of that node.
-        peers: the mailboxes of its processes.
-        processes: those that are connected.
-        read_lifeline: called when a process has written to its lifeline, or closed it.
-        read_calls: the same of its calls.
+        peers: the sockets to the transports of local processes.
+        read_control_channel: called when a process's control channel is readable or closed.
+        read_rpc_stream: called when a process's RPC stream is readable or closed.
     """
 
     def __init__(
@@ -62,7 +58,7 @@ class Post:
         read_calls: Callable[[Process], None],
     ) -> None:
         self.elsewhere: Elsewhere | None = None
-        """Set where there may be other nodes."""
+        """Set if the node is in a cluster."""
         self._node = node
         self._loop = loop
         self._peers = peers
@@ -70,61 +66,64 @@ class Post:
         self._read_lifeline = read_lifeline
         self._read_calls = read_calls
 
-    def process_of(self, identity: ProcessId) -> Process | None:
-        """Return a process of this node, or a borrowed worker."""
-        found = self._processes.by_id.get(identity)
-        if found is None and self.elsewhere is not None:
-            return self.elsewhere.borrowed.get(identity)
-        return found
+    def process_of(self, process_id: ProcessId) -> Process | None:
+        """Return a local process or a leased remote worker."""
+        process = self._processes.by_id.get(process_id)
+        if process is None and self.elsewhere is not None:
+            return self.elsewhere.borrowed.get(process_id)
+        return process
 
     def send(self, peer: bytes, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
-        """Send to a process's mailbox, or to another node."""
+        """Send to a process's transport, or to another node."""
         header = frames.pack(kind, *fields, payloads=len(payloads))
         if self.elsewhere is not None and node_of(peer) != self._node:
             self.elsewhere.to_process(peer, header, payloads)
         else:
             self._peers.send(peer, header, payloads)
 
-    def tell(self, identity: ProcessId, kind: int, *fields: Any) -> None:
-        """Send on a process's lifeline."""
-        process = self.process_of(identity)
+    def tell(self, process_id: ProcessId, kind: int, *fields: Any) -> None:
+        """Send on a process's control channel."""
+        process = self.process_of(process_id)
         if process is not None:
             process.lifeline.queue(frames.pack(kind, *fields))
             if process.lifeline.outbound_bytes:
                 self._flush_later(process.lifeline, lambda: self._read_lifeline(process))
 
-    def remind(self, identity: ProcessId, kind: int, *fields: Any) -> None:
-        """Tell what will be told again: not a process that does not read its lifeline."""
-        process = self._processes.by_id.get(identity)
+    def remind(self, process_id: ProcessId, kind: int, *fields: Any) -> None:
+        """Send a notification that will be repeated. Skip it if the control channel has a backlog."""
+        process = self._processes.by_id.get(process_id)
         if process and process.lifeline.outbound_bytes <= LIFELINE_BACKLOG_BYTES_MAX:
-            self.tell(identity, kind, *fields)
+            self.tell(process_id, kind, *fields)
 
     def answer(self, process: Process, value: Any, error: Exception | None = None) -> None:
-        """Answer a request on the connection it came by."""
+        """Reply to an RPC on the stream that it came from."""
         if process.calls is None:
             return
         if isinstance(error, errors.GcsFencedError):
-            # The node is about to end: a program sees the same error whichever comes first.
+            # The node is about to end. The program gets the same error whether this reply or the
+            # end comes first.
             error = errors.NodeDiedError(
                 "the cluster has declared this node dead, and it restarts: call zray.init() again",
                 node_id=node_of(process.identity).hex(),
             )
         packed = None if error is None else encode_exception(error, where="node")
         try:
-            answer = (
+            reply = (
                 _with(value)
                 if type(value) is Packed
                 else frames.pack(messages.ANSWER, packed, value)
             )
         except errors.LocalProtocolError as long:
-            why = errors.ClusterError(f"there is too much to answer at once; ask for less: {long}")
-            answer = frames.pack(messages.ANSWER, encode_exception(why, where="node"), None)
-        process.calls.queue(answer)
+            size_error = errors.ClusterError(
+                f"there is too much to answer at once; ask for less: {long}"
+            )
+            reply = frames.pack(messages.ANSWER, encode_exception(size_error, where="node"), None)
+        process.calls.queue(reply)
         if process.calls.outbound_bytes:
             self._flush_later(process.calls, lambda: self._read_calls(process))
 
     def _flush_later(self, stream: Channel, read: Callable[[], None]) -> None:
-        """The kernel did not take all of it: send the rest when it can."""
+        """Send the rest of a stream's data when the socket becomes writable."""
         loop, descriptor = self._loop, stream.fileno()
         loop.modify(descriptor, READABLE | WRITABLE)
 
@@ -138,8 +137,8 @@ class Post:
 
 
 def _with(value: Packed) -> bytes:
-    """Return an answer with this value, which is its last field: None, there, is the last byte."""
-    answer = frames.pack(messages.ANSWER, None, None)[:-1] + value
-    what = "the answer"
-    check_size(what, len(answer), CHANNEL_MESSAGE_BYTES_MAX, refusal=errors.LocalProtocolError)
-    return answer
+    """Return a reply with a packed value. The value replaces the last byte, which encodes None."""
+    reply = frames.pack(messages.ANSWER, None, None)[:-1] + value
+    name = "the answer"
+    check_size(name, len(reply), CHANNEL_MESSAGE_BYTES_MAX, refusal=errors.LocalProtocolError)
+    return reply

@@ -1,9 +1,7 @@
-"""What a process tells its node, held against the rows of the table of messages.
+"""Validates the messages of processes against the schema in zray/protocol/messages.py.
 
-What    A row of zray/protocol/messages.py says what each field may be. A machine may then trust
-        that an id is 16 bytes and a bound an integer; whether the sender may use it is still the
-        machine's affair.
-Never   changes a message, or opens a payload.
+State machines can then rely on types and sizes, for example that an id has 16 bytes. They must
+still check that the sender may use that id.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ _CHECKS = {row.kind: tuple(row.fields.values()) for row in MESSAGES if row.recei
 
 
 def check_fields(message: list[Any]) -> None:
-    """Raise RemoteProtocolError where a field of this message is not what its row says."""
+    """Raise RemoteProtocolError if a field of the message does not match its schema."""
     kind = message[frames.KIND]
     at = 3
     for check in _CHECKS.get(kind, ()):

@@ -1,8 +1,6 @@
-"""Worker processes: the zygote that forks them, their output, their end.
+"""Starts the zygote, has it fork workers, and tracks their output, pids and exit statuses.
 
-What    Starts ``python -m zray.actors zygote``, asks it for workers, reads what they print, and
-        knows pid and exit status of each.
-Never   decides how many workers there are: the scheduler does.
+The scheduler decides how many workers there are.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ _PIPE_READS_MAX = 16
 _STATUS_S = 0.1
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _HINTS: dict[int, str] = {
-    signal.SIGKILL: " (the kernel's out-of-memory killer, or somebody's kill -9)",
+    signal.SIGKILL: " (the kernel's out-of-memory killer, or kill -9)",
     signal.SIGSEGV: " (a crash in native code)",
 }
 
@@ -78,19 +76,20 @@ class WorkerProcess:
         self.pending_signal = 0
         """A signal that waits until the zygote has reported the pid; 0 for none."""
         self.region = region
-        """Where it notes which calls of actors have begun."""
+        """The shared memory region in which the worker logs the calls and tasks that it starts."""
         self.refusal = ""
-        """Why it could not be forked."""
+        """The error text if the fork failed."""
         self.last_line = ""
-        """Of its stderr: who exits by itself has mostly said why."""
+        """The last line on stderr. A worker that exits by itself usually explains why there."""
 
 
 class Zygote:
-    """The process that forks workers, started before its node has imported anything else.
+    """The process that forks workers. It starts before the node's own imports, to overlap with
+    them.
 
     Args:
-        directory: the node's directory, passed on to the workers.
-        environment: all variables that it starts with, and its workers after it.
+        directory: the node's directory, which is passed on to the workers.
+        environment: the complete environment of the zygote, which its workers inherit.
     """
 
     def __init__(self, directory: str, environment: dict[str, str]) -> None:
@@ -98,7 +97,7 @@ class Zygote:
         self.begun = BegunCalls()
         self.process = subprocess.Popen(
             [
-                # -P: a module of the current folder must not be taken for one of Python's.
+                # -P keeps a module in the current directory from shadowing one of Python's.
                 *(sys.executable, "-P", "-m", "zray.actors", "zygote"),
                 *("--fd", str(theirs.fileno()), "--dir", directory),
                 *("--begun-fd", str(self.begun.descriptor)),
@@ -113,18 +112,17 @@ class Zygote:
 
 
 class NoProcess:
-    """In the place of a process that was never started."""
+    """A stand-in for a process that was never started."""
 
     def wait(self, timeout: float | None = None) -> int:
-        """Return at once."""
         return 0
 
     def kill(self) -> None:
-        """Do nothing."""
+        pass
 
 
 class NoZygote:
-    """Of a node that runs no work: nothing is forked, and nothing ends."""
+    """A stand-in for the zygote on a node that runs no work."""
 
     def __init__(self) -> None:
         ours, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -135,12 +133,11 @@ class NoZygote:
 
 
 class Workers:
-    """The zygote and the processes it has forked.
+    """The zygote and the workers that it has forked.
 
     Args:
-        zygote: the process that forks them.
-        node: this node's id, which begins theirs.
-        watch: called with (descriptor, callback) to be polled for reading.
+        node: this node's id, whose prefix the worker ids share.
+        watch: called with (descriptor, callback) to poll a descriptor for reading.
         unwatch: called with a descriptor that is about to be closed.
     """
 
@@ -158,17 +155,18 @@ class Workers:
         self.by_pid: dict[int, WorkerProcess] = {}
         self.ready = False
         self.on_lines: Callable[[WorkerProcess, bool, list[str]], None]
-        """Called with (worker, is_stderr, lines) for what one printed; set before one is forked."""
+        """Called with (worker, is_stderr, lines) for worker output. Must be set before the first
+        fork."""
         self._watch = watch
         self._unwatch = unwatch
         self._early: dict[int, int] = {}
         self.exited: deque[WorkerProcess] = deque()
-        """Reaped since the node looked last."""
+        """The reaped workers that the node has not processed yet."""
         self.zygote = zygote.process
         self.channel = zygote.channel
         self._begun = zygote.begun
         self._gone: list[WorkerProcess] = []
-        """Whose regions of that memory are to be given back when they are reaped."""
+        """The forgotten workers whose regions are freed once they have been reaped."""
         self.zygote_gone = False
         self._has_table = False
         watch(self.channel.fileno(), self._read_zygote)
@@ -176,13 +174,13 @@ class Workers:
     # -- forking ---------------------------------------------------------------------------------
 
     def fork(self, env: tuple[tuple[str, str], ...], *, starting: int = 0) -> WorkerProcess:
-        """Ask for one worker; it says HELLO when it runs.
+        """Ask the zygote for one worker, which sends HELLO once it runs.
 
         Args:
-            env: what identifies its job, and its variables.
-            starting: workers that have been asked for and have not said HELLO.
+            env: the worker's job and environment variables.
+            starting: the number of requested workers that have not sent HELLO yet.
 
-        Raises OSError where this process has hardly any descriptors left.
+        Raises OSError if this process is running out of descriptors.
         """
         (out_read, out_write), (err_read, err_write) = _two_pipes(starting)
         self._give_back_regions()
@@ -203,15 +201,15 @@ class Workers:
         return worker
 
     def _give_back_regions(self) -> None:
-        gone, self._gone = self._gone, []
-        for worker in gone:
+        forgotten, self._gone = self._gone, []
+        for worker in forgotten:
             if worker.status is None and not worker.refusal:
                 self._gone.append(worker)
             else:
                 self._begun.give_back(worker.region)
 
     def _wait_writable(self) -> None:
-        # A descriptor can't be queued behind unsent bytes: wait the microseconds it takes.
+        # A descriptor cannot be queued after unsent bytes. Flushing them takes microseconds.
         self.channel.socket.setblocking(True)
         try:
             self.channel.flush()
@@ -229,8 +227,11 @@ class Workers:
             self._end_families()
 
     def _end_families(self) -> None:
-        """The zygote is dead, and would have ended what workers leave: so it is done while they
-        live. The node stops without a zygote, and they with it."""
+        """Kill all workers and their descendants after the zygote has died.
+
+        The zygote normally kills the processes that a worker leaves behind. Without it they can be
+        found only while the worker is alive. The node is about to stop anyway.
+        """
         import psutil
 
         for worker in self.by_process.values():
@@ -247,8 +248,8 @@ class Workers:
             self.ready = True
         elif kind == messages.FORKED:
             process, pid = fields
-            gone = (each for each in self._gone if each.process == process)
-            worker = self.by_process.get(process) or next(gone, None)
+            forgotten = (each for each in self._gone if each.process == process)
+            worker = self.by_process.get(process) or next(forgotten, None)
             if worker is not None and pid < 0:
                 worker.refusal = os.strerror(-pid)
                 self.exited.append(worker)
@@ -289,14 +290,15 @@ class Workers:
 
     def _read_available(self, worker: WorkerProcess, descriptor: int) -> None:
         try:
-            # As much as a pipe holds: a worker that prints without end must not hold the node.
+            # Read at most a full pipe, so that a worker that prints endlessly cannot stall the
+            # node.
             for _ in range(_PIPE_READS_MAX):
                 data = os.read(descriptor, _LINE_BYTES_MAX)
                 if not data:
-                    break  # Its end is noticed by the poll.
+                    break  # The poll will report the end of file.
                 self._lines(worker, descriptor, data)
         except BlockingIOError:
-            pass  # All is read.
+            pass  # The pipe is empty.
         rest = worker.buffers.get(descriptor)
         if rest:
             worker.buffers[descriptor] = b""
@@ -324,16 +326,16 @@ class Workers:
         self._unwatch(descriptor)
         os.close(descriptor)
 
-    # -- ends ------------------------------------------------------------------------------------
+    # -- signals, probes and exits ---------------------------------------------------------------
 
     def kill(self, process: bytes, signum: int = signal.SIGKILL) -> None:
-        """Send a signal to a worker that is (perhaps) still alive."""
+        """Send a signal to a worker if it is still alive."""
         worker = self.by_process.get(process)
         if worker is not None:
             _signal(worker, signum)
 
     def guard(self, process: bytes, slot: int, table: LeaseTable) -> None:
-        """Have the zygote stop a worker while its slot of the table of leases is over."""
+        """Have the zygote pause a worker whenever its slot in the lease table has expired."""
         descriptors = () if self._has_table else (table.read_only_fd,)
         self._has_table = True
         while not self.channel.flush():
@@ -341,11 +343,11 @@ class Workers:
         self.channel.queue(frames.pack(messages.GUARD, process, slot), descriptors)
 
     def is_stopped(self, process: bytes, pid: int = 0) -> bool:
-        """Return whether a signal or a debugger has stopped a process, where /proc tells.
+        """Return whether /proc shows that a signal or a debugger has stopped a process.
 
         Args:
-            process: its id.
-            pid: of one that is no worker of ours; 0: it is one.
+            process: the process id.
+            pid: the pid to check if the process is not a worker of this node.
         """
         worker = self.by_process.get(process)
         pid = worker.pid if worker is not None else pid
@@ -358,18 +360,18 @@ class Workers:
             return False
 
     def cpu_s(self, process: bytes) -> float:
-        """Return the CPU time that all threads of a worker have used; infinite of a dead one."""
+        """Return the CPU time of all threads of a worker, or infinity if it is dead."""
         worker = self.by_process.get(process)
         if worker is None or not worker.pid:
             return math.inf
         try:
-            # What clock_getcpuclockid(3) returns: /proc counts in hundredths of a second.
+            # The clock id of clock_getcpuclockid(3). /proc has a resolution of only 10 ms.
             return time.clock_gettime(~worker.pid << 3 | 2)
         except OSError:
             return math.inf
 
     def memory_bytes(self, process: bytes) -> int:
-        """Return the memory of a worker, without what it shares; 0 of a dead one."""
+        """Return the private resident memory of a worker, or 0 if it is dead."""
         worker = self.by_process.get(process)
         if worker is None or not worker.pid:
             return 0
@@ -381,14 +383,14 @@ class Workers:
         return (int(resident) - int(shared)) * _PAGE_BYTES
 
     def forget(self, process: bytes) -> WorkerProcess | None:
-        """A worker is gone: read what it printed last, close its pipes."""
+        """Remove a disconnected worker, read its last output and close its pipes."""
         self._read_zygote()
         worker = self.by_process.pop(process, None)
         if worker is not None:
             self._gone.append(worker)
             has_status = worker.status is not None or worker.killed or not worker.pid
             if not has_status and not self._await_status(worker) and not self.zygote_gone:
-                # It lives, and has closed what connects it: as a daemon does that begins.
+                # The worker is alive but has closed its connections, as a daemonizing process does.
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(worker.pid, signal.SIGKILL)
             for descriptor in worker.pipes:
@@ -396,23 +398,23 @@ class Workers:
         return worker
 
     def begun_calls(self, worker: WorkerProcess) -> Begun | None:
-        """Return what calls had begun in a worker that is gone; None: nobody knows."""
+        """Return the actor calls that had started in a dead worker, or None if unknown."""
         return self._begun.read(worker.region) if self._is_over(worker) else None
 
     def noted_tasks(self, worker: WorkerProcess) -> NotedTasks | None:
-        """Return what a worker that is gone had noted of tasks that must not run twice."""
+        """Return a dead worker's log of at-most-once tasks, or None if unknown."""
         return self._begun.noted_tasks(worker.region) if self._is_over(worker) else None
 
     def _is_over(self, worker: WorkerProcess) -> bool:
-        """Whether it was reaped: before that it may run, and begin what is not noted yet."""
+        """Return whether a worker was reaped. Until then it may start work that is not logged yet."""
         if worker.status is None and worker.pid:
             self._await_status(worker)
         return worker.status is not None
 
     def _await_status(self, worker: WorkerProcess) -> bool:
-        """A crash's EOF comes before the zygote has reaped it: how it ended is worth a moment.
+        """Wait briefly for a worker's exit status, and return whether it has arrived.
 
-        Returns whether it has ended.
+        After a crash, the end of file arrives before the zygote has reaped the worker.
         """
         deadline = time.monotonic() + _STATUS_S
         while worker.status is None and not self.zygote_gone:
@@ -426,7 +428,7 @@ class Workers:
         if descriptor not in worker.buffers:
             return
         with contextlib.suppress(BlockingIOError):
-            # As much as a pipe holds: what the worker has started may print on.
+            # Read at most a full pipe, because the worker's child processes may keep printing.
             for _ in range(_PIPE_READS_MAX):
                 data = os.read(descriptor, _LINE_BYTES_MAX)
                 if not data:
@@ -435,7 +437,7 @@ class Workers:
         self._close_pipe(worker, descriptor)
 
     def close(self) -> bool:
-        """End the zygote and every worker, and reap the zygote; returns whether all are dead."""
+        """End all workers and the zygote, and reap the zygote. Return whether all are known dead."""
         for process in list(self.by_process):
             self.kill(process)
         self.channel.close()
@@ -452,17 +454,17 @@ class Workers:
 def _signal(worker: WorkerProcess, signum: int) -> None:
     """Signal a worker now, or as soon as its pid is known."""
     if not worker.pid:
-        # The worker's HELLO can overtake the zygote's FORKED, so it may already host an actor.
+        # The worker's HELLO can overtake the zygote's FORKED, so it may already run an actor.
         worker.pending_signal = signum
     elif worker.status is None:
         worker.killed = True
-        # The zygote reaps its children, and a pid it has not reaped is not reused.
+        # The pid cannot have been reused, because the zygote has not reaped it.
         with contextlib.suppress(ProcessLookupError):
             os.kill(worker.pid, signum)
 
 
 def _two_pipes(starting: int) -> tuple[tuple[int, int], tuple[int, int]]:
-    """Return the pipes of a worker's output, unless the node would lack what they take."""
+    """Create a worker's stdout and stderr pipes, or raise OSError if descriptors are scarce."""
     first = os.pipe()
     try:
         second = os.pipe()
@@ -478,11 +480,11 @@ def _two_pipes(starting: int) -> tuple[tuple[int, int], tuple[int, int]]:
 
 
 def describe_exit(status: int | None, last_line: str = "") -> str:
-    """Say how a process ended.
+    """Describe how a process ended.
 
     Args:
-        status: as wait() tells it; None: it has not been told.
-        last_line: of its stderr.
+        status: the status from wait(), or None if it is unknown.
+        last_line: the last line on its stderr.
     """
     if status is None:
         return "its connection closed"
@@ -490,14 +492,14 @@ def describe_exit(status: int | None, last_line: str = "") -> str:
         signum = os.WTERMSIG(status)
         return f"it was killed by {signal_name(signum)}{_HINTS.get(signum, '')}"
     code = os.waitstatus_to_exitcode(status)
-    # What ends in good order has nothing to say, unless it was by the program's own exit.
-    tells = last_line and (code or last_line.startswith("SystemExit"))
-    said = f', and has said last "{last_line[:_LAST_LINE_MAX]}"' if tells else ""
-    return f"it exited with status {code}{said}"
+    # After a clean exit the last line is irrelevant, unless user code called exit().
+    is_relevant = last_line and (code or last_line.startswith("SystemExit"))
+    last_output = f', and its last line was "{last_line[:_LAST_LINE_MAX]}"' if is_relevant else ""
+    return f"it exited with status {code}{last_output}"
 
 
 def signal_name(number: int) -> str:
-    """Return what a signal is called: the real-time ones have no names of their own."""
+    """Return the name of a signal. Real-time signals have none, so they get a number."""
     try:
         return signal.Signals(number).name
     except ValueError:

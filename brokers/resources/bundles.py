@@ -1,11 +1,13 @@
-"""The accounts of one node: its own, and one for each bundle of a placement group that is open.
+"""The resource pools of a node: its own, and one for each open placement group bundle.
 
-What    What a bundle holds is taken from the node's account once, when it is reserved. From when it
-        is open, requests that name its group are met from the bundle alone. They name it in the
-        names of their resources (``in_group``): so the load table, borrowing and lending need not
-        know that there are groups. A request that names no index takes the first bundle with room
-        among those that have least beside what it needs: one with GPUs is for who asks for GPUs.
-Never   meets one request from two bundles, or a request that names a group from the node's account.
+A bundle's resources are taken from the node's pool once, when the bundle is reserved. After the
+bundle opens, requests of its group draw from the bundle alone. A request never spans two bundles
+and never falls back to the node's pool.
+
+A request encodes its group in the names of its resources (see ``in_group``), so the load table and
+spillback need no knowledge of placement groups. A request without a bundle index gets the fitting
+bundle with the fewest resource types that it does not need. That keeps bundles with GPUs free for
+requests that need GPUs.
 """
 
 from __future__ import annotations
@@ -21,20 +23,20 @@ from .node_resources import Grant, ResourceSet
 _Amounts = Callable[[ResourceSet], dict[str, int]]
 
 _SEPARATOR = "\0"
-"""Between a resource's name, the group's id in hex and the bundle's index."""
+"""Separates the resource name, the group id in hex and the bundle index."""
 
 _BUNDLE = "bundle"
 _BUNDLE_UNITS = 1 << 40
-"""Every request of a group holds one unit of this: so what needs nothing is placed there too."""
+"""The amount of _BUNDLE in each bundle. Every request of a group takes one unit, so that even a
+request without resources is placed in a bundle."""
 
 
 def in_group(amounts: Mapping[str, int], group: bytes, index: int) -> dict[str, int]:
-    """Return a request as one of a group: what it names is that of a bundle.
+    """Return the amounts under resource names that refer to a placement group's bundles.
 
     Args:
-        amounts: units by resource.
-        group: its id; b"": of no group, the request stays what it is.
-        index: of the bundle; -1: whichever has room.
+        group: the group id. If it is b"", the names stay unchanged.
+        index: the bundle index, or -1 for any bundle.
     """
     if not group:
         return dict(amounts)
@@ -48,7 +50,7 @@ def _suffix(group: bytes, index: int) -> str:
 
 
 def group_of(amounts: Iterable[str]) -> bytes:
-    """Return the group that a request with these names is of, b"" where it is of none."""
+    """Return the placement group that these resource names refer to, or b"" if there is none."""
     for name in amounts:
         _resource, separator, rest = name.partition(_SEPARATOR)
         return bytes.fromhex(rest.partition(_SEPARATOR)[0]) if separator else b""
@@ -56,17 +58,17 @@ def group_of(amounts: Iterable[str]) -> bytes:
 
 
 def names_devices(amounts: Iterable[str]) -> bool:
-    """Return whether a request, of a group or not, asks for GPUs or other devices."""
+    """Return whether a request, inside a group or not, asks for GPUs or other devices."""
     return any(name.partition(_SEPARATOR)[0] in VISIBLE for name in amounts)
 
 
 def outside_groups(amounts: Mapping[str, int]) -> dict[str, int]:
-    """Return amounts without those of bundles: what a node has for everybody, for people."""
+    """Return the amounts without those of bundles, for display."""
     return {name: units for name, units in amounts.items() if _SEPARATOR not in name}
 
 
 def as_asked(amounts: Mapping[str, int]) -> dict[str, int]:
-    """Return a request of a group by the names it was asked for with; another is what it is."""
+    """Undo in_group(): return a request under the resource names that the user wrote."""
     plain = {name.partition(_SEPARATOR)[0]: units for name, units in amounts.items()}
     if group_of(amounts):
         plain.pop(_BUNDLE, None)
@@ -75,84 +77,85 @@ def as_asked(amounts: Mapping[str, int]) -> dict[str, int]:
 
 @define
 class _Open:
-    """A bundle that requests are met from."""
+    """A bundle that is open for requests."""
 
     account: ResourceSet
     is_shut: bool = False
-    """Nobody new comes in: its group is removed."""
+    """The group has been removed, so the bundle accepts no new requests."""
 
 
 class Accounts(ResourceSet):
-    """The account of one node, and those of its bundles.
+    """The resource pool of one node, together with the pools of its bundles.
 
     Args:
-        total: units by resource name. GPUs come whole.
-        gpu_ids: as in ResourceSet.
+        total: units by resource name. The number of GPUs must be whole.
+        gpu_ids: the device ids, as for ResourceSet.
     """
 
     def __init__(self, total: Mapping[str, int], gpu_ids: Sequence[str] = ()) -> None:
         super().__init__(total, gpu_ids)
         self._open: dict[tuple[bytes, int], _Open] = {}
         self._drawn: dict[int, tuple[tuple[bytes, int], Grant]] = {}
-        """By the number of a grant from a bundle: which one, and the grant of its account."""
+        """For each grant from a bundle, by its number: the bundle and the grant within that
+        bundle's pool."""
 
     # -- bundles ---------------------------------------------------------------------------------
 
     def open(self, group: bytes, index: int, grant: Grant) -> None:
-        """Let requests that name this bundle in; what it holds was granted before."""
+        """Open a bundle for requests. `grant` is the bundle's reservation in the node's pool."""
         if (group, index) not in self._open:
             amounts = {**grant.amounts, _BUNDLE: _BUNDLE_UNITS}
             account = ResourceSet(amounts, grant.gpu_ids, is_part=True)
             self._open[group, index] = _Open(account)
 
     def shut(self, group: bytes, index: int) -> None:
-        """Let nobody else in."""
+        """Refuse new requests for a bundle."""
         if (group, index) in self._open:
             self._open[group, index].is_shut = True
 
     def close(self, group: bytes, index: int) -> None:
-        """Forget a bundle's account; what it held is still granted.
+        """Delete a bundle's pool. Its reservation in the node's pool remains.
 
-        Raises InternalError where somebody works in it.
+        Raises InternalError if the bundle is still in use.
         """
         if any(key == (group, index) for key, _grant in self._drawn.values()):
-            raise InternalError(f"bundle {index} of group {group.hex()} is closed over somebody")
+            raise InternalError(f"bundle {index} of group {group.hex()} is closed while in use")
         self._open.pop((group, index), None)
 
     def drawn_from(self, group: bytes, indexes: Collection[int]) -> set[int]:
-        """Return the numbers of the grants of these bundles."""
+        """Return the numbers of the grants that draw from these bundles."""
         return {
             number
             for number, ((drawn, index), _grant) in self._drawn.items()
             if drawn == group and index in indexes
         }
 
-    # -- as ResourceSet ----------------------------------------------------------------------------
+    # -- ResourceSet overrides -------------------------------------------------------------------
 
     @property
     def offered(self) -> dict[str, int]:
-        """What a request may name and find free."""
+        """The free units of the node and of its open bundles."""
         return self._with_bundles(self.available, lambda account: account.available)
 
     @property
     def offered_total(self) -> dict[str, int]:
-        """What a request may name at all."""
+        """The total units of the node and of its open bundles."""
         return self._with_bundles(self.total, lambda account: account.total)
 
-    def _with_bundles(self, own: dict[str, int], of: _Amounts) -> dict[str, int]:
+    def _with_bundles(self, own: dict[str, int], amounts_of: _Amounts) -> dict[str, int]:
         if not self._open:
             return own
         amounts = dict(own)
-        for (group, index), each in self._open.items():
-            if each.is_shut:
+        for (group, index), bundle in self._open.items():
+            if bundle.is_shut:
                 continue
-            for name, units in of(each.account).items():
+            for name, units in amounts_of(bundle.account).items():
                 for full_name in (name + _suffix(group, -1), name + _suffix(group, index)):
                     amounts[full_name] = amounts.get(full_name, 0) + units
         return amounts
 
     def shortage(self, request: Mapping[str, int]) -> dict[str, tuple[int, int]]:
-        """Return what this node could never meet, as {name: (requested, total)}, in units."""
+        """Return the amounts that this node could never supply, as {name: (requested, total)}."""
         if not group_of(request):
             return super().shortage(request)
         bundles, plain = self._bundles_for(request)
@@ -162,12 +165,11 @@ class Accounts(ResourceSet):
         return {name: (units, total.get(name, 0)) for name, units in request.items()}
 
     def fits(self, request: Mapping[str, int]) -> bool:
-        """Return whether `acquire` would grant the request now."""
-        # The common case first: names of a group are no names of the node's account.
+        # Try the common case first. It fails for a group's request, whose names the node's pool
+        # lacks.
         return super().fits(request) or (bool(self._open) and self._place(request) is not None)
 
     def acquire(self, request: Mapping[str, int]) -> Grant | None:
-        """Take all of the request, or nothing and return None."""
         if not group_of(request):
             return super().acquire(request)
         key = self._place(request)
@@ -177,7 +179,6 @@ class Accounts(ResourceSet):
         return self._draw(key, request, self._open[key].account.acquire(plain))
 
     def fits_beside(self, request: Mapping[str, int], holders: Collection[Grant]) -> bool:
-        """Return whether the request could be met if what these holders have were free."""
         if not group_of(request):
             return super().fits_beside(request, self._outside(holders))
         return self._place_beside(request, holders) is not None
@@ -185,12 +186,7 @@ class Accounts(ResourceSet):
     def acquire_beside(
         self, request: Mapping[str, int], holders: Collection[Grant]
     ) -> Grant | None:
-        """Take all of the request, or nothing and return None.
-
-        Args:
-            request: units by name.
-            holders: as in ResourceSet; those of the same bundle count.
-        """
+        """Like ResourceSet.acquire_overcommitted(), but only holders in the same pool count."""
         if not group_of(request):
             return super().acquire_beside(request, self._outside(holders))
         key = self._place_beside(request, holders)
@@ -203,14 +199,16 @@ class Accounts(ResourceSet):
     def _draw(
         self, key: tuple[bytes, int], request: Mapping[str, int], inner: Grant | None
     ) -> Grant:
-        assert inner is not None, "it was to fit"
+        assert inner is not None, "the request was checked to fit"
         grant = Grant(self._next_number, dict(request), inner.gpu_ids)
         self._next_number += 1
         self._drawn[grant.number] = key, inner
         return grant
 
     def _outside(self, holders: Collection[Grant]) -> list[Grant]:
-        """Return those that draw from no bundle: what a bundle has is not the node's to give."""
+        """Return the grants from the node's own pool. The node may not give away a bundle's
+        resources.
+        """
         return [each for each in holders if each.number not in self._drawn]
 
     def _drawn_by(self, holders: Collection[Grant], key: tuple[bytes, int]) -> list[Grant]:
@@ -218,7 +216,6 @@ class Accounts(ResourceSet):
         return [inner for bundle, inner in filter(None, drawn) if bundle == key]
 
     def release(self, grant: Grant) -> None:
-        """Give back what the grant holds; of lent CPUs, nothing. Once only."""
         drawn = self._drawn.pop(grant.number, None)
         if drawn is None:
             super().release(grant)
@@ -228,11 +225,10 @@ class Accounts(ResourceSet):
 
     @property
     def lent_count(self) -> int:
-        """How many grants are lent at the moment."""
         return super().lent_count + sum(each.account.lent_count for each in self._open.values())
 
     def lend(self, grant: Grant) -> None:
-        """Free the grant's CPUs while its worker waits: for others of its bundle, if it has one."""
+        """Release the CPUs of a blocked worker into the pool that they came from."""
         drawn = self._drawn.get(grant.number)
         if drawn is None:
             super().lend(grant)
@@ -241,7 +237,6 @@ class Accounts(ResourceSet):
             self._open[key].account.lend(inner)
 
     def reclaim(self, grant: Grant) -> None:
-        """Take lent CPUs back at once, for a worker that goes on without asking."""
         drawn = self._drawn.get(grant.number)
         if drawn is None:
             super().reclaim(grant)
@@ -250,7 +245,7 @@ class Accounts(ResourceSet):
             self._open[key].account.reclaim(inner)
 
     def check(self) -> None:
-        """Raise InternalError unless every unit, of bundles too, is free or held exactly once."""
+        """Raise InternalError unless every unit in every pool is free or held exactly once."""
         super().check()
         for each in self._open.values():
             each.account.check()
@@ -258,27 +253,27 @@ class Accounts(ResourceSet):
             if key not in self._open or inner.number not in self._open[key].account._grants:
                 raise InternalError(f"grant {number} is drawn from a bundle that does not know it")
             if number in self._grants:
-                raise InternalError(f"grant {number} is held of the node and of a bundle")
+                raise InternalError(f"grant {number} is held in both the node's pool and a bundle")
         drawn = sum(len(each.account._grants) for each in self._open.values())
         if drawn != len(self._drawn):
-            raise InternalError("a bundle has a grant that nobody holds")
+            raise InternalError("a bundle has a grant without a holder")
 
     def _bundles_for(
         self, request: Mapping[str, int]
     ) -> tuple[dict[tuple[bytes, int], _Open], dict[str, int]]:
-        """Return the bundles that a request may be met from, and what it needs of one."""
+        """Return the bundles that a request may use, and the request under its plain names."""
         plain: dict[str, int] = {}
-        wanted = ""
+        suffix = ""
         for name, units in request.items():
-            resource, _separator, wanted = name.partition(_SEPARATOR)
+            resource, _separator, suffix = name.partition(_SEPARATOR)
             plain[resource] = units
-        group, _separator, index = wanted.partition(_SEPARATOR)
-        found = {
-            key: each
-            for key, each in sorted(self._open.items())
-            if key[0].hex() == group and index in ("", str(key[1])) and not each.is_shut
+        group, _separator, index = suffix.partition(_SEPARATOR)
+        bundles = {
+            key: bundle
+            for key, bundle in sorted(self._open.items())
+            if key[0].hex() == group and index in ("", str(key[1])) and not bundle.is_shut
         }
-        return found, plain
+        return bundles, plain
 
     def _place(self, request: Mapping[str, int]) -> tuple[bytes, int] | None:
         if not group_of(request):
@@ -290,17 +285,19 @@ class Accounts(ResourceSet):
         self, request: Mapping[str, int], holders: Collection[Grant]
     ) -> tuple[bytes, int] | None:
         bundles, plain = self._bundles_for(request)
-        roomy = {
-            key: each
-            for key, each in bundles.items()
-            if each.account.fits_beside(plain, self._drawn_by(holders, key))
+        fitting = {
+            key: bundle
+            for key, bundle in bundles.items()
+            if bundle.account.fits_beside(plain, self._drawn_by(holders, key))
         }
-        return _most_alike(plain, roomy)
+        return _most_alike(plain, fitting)
 
 
 def _most_alike(
     plain: Mapping[str, int], bundles: Mapping[tuple[bytes, int], _Open]
 ) -> tuple[bytes, int] | None:
-    """Return the first bundle of those that have the fewest resources beside what is needed."""
-    beside = {key: len(each.account.total.keys() - plain) for key, each in bundles.items()}
-    return min(beside, key=beside.__getitem__, default=None)
+    """Return the first of the bundles with the fewest resource types that the request does not
+    need.
+    """
+    unused = {key: len(bundle.account.total.keys() - plain) for key, bundle in bundles.items()}
+    return min(unused, key=unused.__getitem__, default=None)

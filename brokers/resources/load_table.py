@@ -1,11 +1,11 @@
-"""What this node knows of the load of all nodes, and what it has sent them since.
+"""The load table: the latest load report of every node, plus the work sent there since.
 
-What    LoadTable keeps the newest row of each node, from the GCS's publications, and this node's
-        own row from itself. What this node has just sent somewhere counts as load there before
-        the node has reported it: without it everybody's work runs to the node that was idle when
-        the table was published.
-Never   decides anything, or lets an old row of a node replace a newer one.
-Spec    OSDI'18, section 4.2.2.
+The GCS publishes the reports (rows) of other nodes, and this node supplies its own. An older row
+never replaces a newer one. Work that this node has just sent to another node counts as load there
+until that node reports it. Without this correction, all nodes would send their work to whichever
+node was idle at the last publication (a thundering herd).
+
+See section 4.2.2 of the Ray paper (OSDI 2018).
 """
 
 from __future__ import annotations
@@ -21,28 +21,29 @@ from zray.protocol.units import CPU, RESOURCE_UNITS
 ALIVE, DRAINING, DEAD = "ALIVE", "DRAINING", "DEAD"
 
 _REPORTS_UNTIL_SETTLED = 2
-"""A row may have been written before what was sent arrived; the second one after it was not."""
+"""The first report after a send may predate the work's arrival. The second one includes the work.
+"""
 _SENT_S = 1.0
-"""What was sent so long ago is in the last report, or has come to nothing: where no report comes,
-because nothing changes there or the GCS is away, what is known is taken as it is."""
+"""The time after which sent work stops counting even without a new report. A node sends no report
+if its load is unchanged or the GCS is down."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeLoad:
-    """One node's row.
+    """The load report of one node.
 
     Args:
-        node: its id, 8 bytes.
-        incarnation: which life of the node this is; larger is later.
-        revision: which report of this life; larger is later.
-        total: resources in units, by name.
-        available: units that nobody holds; below zero where CPUs are owed.
-        labels: what selectors look at.
-        queue_tasks: tasks that wait for a worker.
-        wait_us: estimated time until a task that is queued now begins.
-        store_bytes: object store in use.
-        store_bytes_max: its size.
-        state: ALIVE, DRAINING or DEAD; only the first gets work.
+        node: the node id, 8 bytes.
+        incarnation: the node's incarnation, which grows with each restart.
+        revision: the number of the report within this incarnation.
+        total: units by resource name.
+        available: the free units; negative if CPUs are overcommitted.
+        labels: the labels that selectors match against.
+        queue_tasks: the number of tasks that wait for a worker.
+        wait_us: the estimated time until a newly queued task starts.
+        store_bytes: the bytes in use in the object store.
+        store_bytes_max: the capacity of the object store.
+        state: ALIVE, DRAINING or DEAD. Only an ALIVE node gets work.
     """
 
     node: bytes
@@ -57,19 +58,19 @@ class NodeLoad:
     store_bytes_max: int = 0
     state: str = ALIVE
     slots: float = field(init=False, compare=False)
-    """How many tasks of one CPU it runs at once; a node without CPUs counts as one."""
+    """The number of one-CPU tasks that the node runs at once. A node without CPUs counts as 1."""
 
     def __post_init__(self) -> None:
-        # Kept, since a decision asks it of 64 rows.
+        # Precomputed, because each placement decision reads it from up to 64 rows.
         object.__setattr__(self, "slots", self.total.get(CPU, 0) / RESOURCE_UNITS or 1.0)
 
     @property
     def age(self) -> tuple[int, int]:
-        """Which of two rows of a node is newer: the one with the larger age."""
+        """A value that orders the rows of one node: the newer row has the larger version."""
         return self.incarnation, self.revision
 
     def fields(self) -> list[Any]:
-        """Return the row as a message carries it; ``read_load`` is the way back."""
+        """Return the row in its wire format. ``read_load`` is the inverse."""
         return [
             self.node,
             self.incarnation,
@@ -86,12 +87,9 @@ class NodeLoad:
 
 
 def read_load(fields: Any) -> NodeLoad:
-    """Return a row that came in a message, checked.
-
-    Raises RemoteProtocolError where it is none.
-    """
+    """Validate and decode a row from a message. Raises RemoteProtocolError if it is malformed."""
     if not is_load(fields):
-        raise RemoteProtocolError("that is no row of the load table")
+        raise RemoteProtocolError("malformed row of the load table")
     node, incarnation, revision, total, available, *others = fields
     total = {name: units for name, units in total.items() if units}
     available = {name: units for name, units in available.items() if units}
@@ -99,30 +97,31 @@ def read_load(fields: Any) -> NodeLoad:
 
 
 def estimate_wait_us(queued_us: float, busy_us: Iterable[float]) -> float:
-    """Return the time until a task that is queued now begins.
+    """Return the time until a newly queued task starts.
 
-    One long task makes nobody wait while there are other CPUs, as a mean over all would have it.
+    The queued work fills the CPUs in the order in which they become free. Unlike with a mean over
+    all CPUs, one long task adds no wait while other CPUs are available.
 
     Args:
-        queued_us: work that waits for a CPU, in microseconds of one.
-        busy_us: for how much longer each CPU has work, by its estimate; 0 for an idle one.
+        queued_us: the queued work, in CPU microseconds.
+        busy_us: the estimated remaining work of each CPU; 0 for an idle CPU.
     """
-    left = queued_us
+    remaining_us = queued_us
     level = 0.0
     open_cpus = 0
     for until in sorted(busy_us):
         if open_cpus:
-            room = (until - level) * open_cpus
-            if left <= room:
+            capacity = (until - level) * open_cpus
+            if remaining_us <= capacity:
                 break
-            left -= room
+            remaining_us -= capacity
         level = until
         open_cpus += 1
-    return level + left / open_cpus if open_cpus else left
+    return level + remaining_us / open_cpus if open_cpus else remaining_us
 
 
 class _Sent:
-    """What this node has sent to another one and not seen in its reports yet."""
+    """Work that this node has sent to another node and that its reports do not show yet."""
 
     __slots__ = ("amounts", "at", "reports", "work_us")
 
@@ -133,7 +132,7 @@ class _Sent:
         self.reports = 0
 
     def drained_us(self, slots: float, now: float) -> float:
-        """Return the work that is left: the other node works on it while nobody looks."""
+        """Return the work that remains, assuming that the other node has been running it."""
         return max(0.0, self.work_us - slots * (now - self.at) * 1e6)
 
 
@@ -147,19 +146,19 @@ class LoadTable:
     def __init__(self, own: bytes) -> None:
         self.own = own
         self.revision = 0
-        """Grows with each publication: a decision with chance in it is made once for each."""
+        """Counts the publications, so that a randomized decision is made once for each."""
         self.rows: dict[bytes, NodeLoad] = {}
         self._ended: dict[bytes, int] = {}
-        """The last incarnation of each node that has died: its rows come too late."""
+        """The last dead incarnation of each node. Late rows of it are ignored."""
         self._sent: dict[bytes, _Sent] = {}
         self._candidates: list[bytes] | None = None
 
-    # -- what becomes known ----------------------------------------------------------------------
+    # -- updates ---------------------------------------------------------------------------------
 
     def published(self, rows: Iterable[NodeLoad]) -> None:
-        """The GCS published rows of any nodes; those that are no news change nothing.
+        """Apply rows that the GCS has published.
 
-        This node's own row is skipped: what it says of itself is newer, always.
+        This node's own row is skipped, because the local copy is always newer.
         """
         self.revision += 1
         for row in rows:
@@ -167,17 +166,16 @@ class LoadTable:
                 self._replace(row)
 
     def heard(self, row: NodeLoad) -> None:
-        """A node's row came with a message of its own: newer than any publication."""
+        """Apply a row that came directly from its node."""
         if row.node != self.own:
             self._replace(row)
 
     def changed_here(self, row: NodeLoad) -> None:
-        """This node's own row changed."""
-        assert row.node == self.own, "another node's row comes from the GCS"
+        assert row.node == self.own, "the row belongs to another node"
         self._replace(row)
 
     def died(self, node: bytes, incarnation: int) -> None:
-        """A life of a node has ended; rows of it that come later are refused."""
+        """Remove a dead incarnation of a node, and ignore its rows from now on."""
         if incarnation < self._ended.get(node, 0):
             return
         self._ended[node] = incarnation
@@ -188,7 +186,7 @@ class LoadTable:
             self._candidates = None
 
     def left(self, node: bytes) -> None:
-        """A node can't be reached any more; rows of this life count again if it comes back."""
+        """Remove an unreachable node. Its rows count again if it reconnects."""
         self.rows.pop(node, None)
         self._sent.pop(node, None)
         self._candidates = None
@@ -212,7 +210,9 @@ class LoadTable:
             self.died(node, row.incarnation)
 
     def _settle(self, node: bytes, *, new_life: bool) -> None:
-        """A report has come: half of what was sent is taken to be in it, then all of it."""
+        """Count a new report: the first is assumed to include half of the sent work, the second all
+        of it.
+        """
         sent = self._sent[node]
         sent.reports += 1
         if new_life or sent.reports >= _REPORTS_UNTIL_SETTLED:
@@ -224,13 +224,12 @@ class LoadTable:
     def sent(
         self, node: bytes, work_us: float, now: float, amounts: Mapping[str, int] | None = None
     ) -> None:
-        """This node has just sent work there: count it before it is reported.
+        """Count work that this node has just sent to another node, until that node reports it.
 
         Args:
-            node: where to; what stays here is in the own row soon enough, and is not counted.
-            work_us: estimated work in microseconds of one CPU.
-            now: seconds.
-            amounts: units that are held there from now on, by an actor or a bundle.
+            node: the receiver. Local work is not counted, because the own row soon shows it.
+            work_us: the estimated work, in CPU microseconds.
+            amounts: the units that an actor or a bundle will hold there.
         """
         row = self.rows.get(node)
         if row is None or node == self.own:
@@ -240,53 +239,54 @@ class LoadTable:
             sent = self._sent[node] = _Sent(now)
         sent.work_us = sent.drained_us(row.slots, now) + work_us
         sent.at = now
-        # What was there before waits one report longer: too much caution, and no list to keep.
+        # Earlier sends now count for one more report. That overestimates, but needs no list of
+        # sends.
         sent.reports = 0
         for name, units in (amounts or {}).items():
             sent.amounts[name] = sent.amounts.get(name, 0) + units
 
     def forget_sent(self, now: float) -> None:
-        """A few times a second: what was sent long ago is no news any more."""
+        """Stop counting work that was sent long ago. Called a few times a second."""
         for node, sent in list(self._sent.items()):
             if now - sent.at > _SENT_S and not sent.drained_us(self.rows[node].slots, now):
                 del self._sent[node]
 
     def taken_back(self, node: bytes, amounts: Mapping[str, int]) -> None:
-        """Nothing came of what was to be held there."""
+        """Undo record_sent() for amounts that the node did not grant."""
         sent = self._sent.get(node)
         if sent is not None:
             for name, units in amounts.items():
-                # A report may have halved it already.
+                # A report may have halved the amount already.
                 sent.amounts[name] = max(0, sent.amounts.get(name, 0) - units)
 
-    # -- what is known ---------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------
 
     @property
     def candidates(self) -> list[bytes]:
-        """The nodes that take work, in the order of their ids: the same on every node."""
+        """The nodes that accept work, sorted by id so that all nodes see the same order."""
         if self._candidates is None:
             alive = (node for node, row in self.rows.items() if row.state == ALIVE)
             self._candidates = sorted(alive)
         return self._candidates
 
     def has_others(self) -> bool:
-        """Return whether any other node takes work."""
+        """Return whether any other node accepts work."""
         nodes = self.candidates
         return len(nodes) > 1 or (len(nodes) == 1 and nodes[0] != self.own)
 
     def work_us(self, node: bytes, now: float) -> float:
-        """Return the work queued at a node, in microseconds of one CPU, what was sent included."""
+        """Return the work queued at a node in CPU microseconds, including unreported work."""
         row = self.rows[node]
         work_us = row.wait_us * row.slots
         sent = self._sent.get(node)
         return work_us if sent is None else work_us + sent.drained_us(row.slots, now)
 
     def wait_us(self, node: bytes, now: float) -> float:
-        """Return how long a task sent there now would wait for a worker."""
+        """Return how long a task sent to the node now would wait for a worker."""
         return self.work_us(node, now) / self.rows[node].slots
 
     def available(self, node: bytes) -> dict[str, int]:
-        """Return the units that nobody holds there, less those that were sent there."""
+        """Return a node's free units, less the unreported amounts that were sent there."""
         free = dict(self.rows[node].available)
         sent = self._sent.get(node)
         if sent is not None:
@@ -295,7 +295,7 @@ class LoadTable:
         return free
 
     def fits_now(self, node: bytes, amounts: Mapping[str, int]) -> bool:
-        """Return whether a node has these units free, as far as is known."""
+        """Return whether a node is believed to have these units free."""
         free = self.rows[node].available
         sent = self._sent.get(node)
         if sent is None or not sent.amounts:
@@ -306,29 +306,31 @@ class LoadTable:
         )
 
     def is_idle(self, node: bytes) -> bool:
-        """Return whether nobody holds anything of a node, as far as is known."""
+        """Return whether all resources of a node are believed to be free."""
         return self.fits_now(node, self.rows[node].total)
 
     def fits_ever(self, node: bytes, amounts: Mapping[str, int]) -> bool:
-        """Return whether a node has these units at all."""
+        """Return whether a node has these units in total."""
         return _covers(self.rows[node].total, amounts)
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
-        assert self._sent.keys() <= self.rows.keys(), "load is remembered of a node that is gone"
-        assert self.own not in self._sent, "what stays here was counted as sent"
+        """Raise AssertionError if an invariant is broken."""
+        assert self._sent.keys() <= self.rows.keys(), "sent work is counted for a removed node"
+        assert self.own not in self._sent, "local work is counted as sent"
         alive = sorted(node for node, row in self.rows.items() if row.state == ALIVE)
         assert self.candidates == alive
         for node, row in self.rows.items():
             assert row.node == node
-            assert row.incarnation > self._ended.get(node, -1), "a row of a dead node"
+            assert row.incarnation > self._ended.get(node, -1), (
+                "the table has a row of a dead incarnation"
+            )
         for node, sent in self._sent.items():
             assert sent.work_us >= 0, node.hex()
             assert 0 <= sent.reports < _REPORTS_UNTIL_SETTLED
 
 
 def _covers(have: Mapping[str, int], amounts: Mapping[str, int]) -> bool:
-    # A loop, not all(): a decision comes here for each of 64 nodes, and a generator is slow.
+    # A plain loop is faster than all() with a generator, and each decision checks up to 64 nodes.
     for name, units in amounts.items():  # noqa: SIM110
         if units > have.get(name, 0):
             return False

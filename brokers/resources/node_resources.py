@@ -1,11 +1,12 @@
-"""The resources of one node: what there is, what is held, and which GPUs a holder may see.
+"""The resource pool of one node: total and free amounts, and the GPUs that each holder may use.
 
-What    A pure account in units of 1/10000 (zray/protocol/units.py). `acquire` takes a request whole
-        or not at all and returns a Grant; `release` gives it back, once. A grant's CPUs can be lent
-        while its worker waits, and taken back when it goes on. All else stays the holder's, but for
-        what must not wait for him: `acquire_beside` takes it all the same.
-Never   lets an amount fall below zero: what is taken while others hold it is owed, and what is
-        released next pays the debt first. Never decides who is served: it only counts.
+Amounts are integers in units of 1/10000 (zray/protocol/units.py). `acquire` takes a request in full
+or not at all and returns a Grant, which `release` frees exactly once. A grant releases its CPUs
+while its worker is blocked and reacquires them afterwards. It keeps all other resources, although
+`acquire_overcommitted` may hand them to a second holder to break a deadlock.
+
+A free amount never falls below zero. Overcommitted units are recorded as a debt, which the next
+releases repay first.
 """
 
 from __future__ import annotations
@@ -20,10 +21,11 @@ from zray.protocol.units import CPU, GPU, RESOURCE_UNITS, device_kind, is_amount
 
 @frozen
 class Grant:
-    """What one holder has taken: amounts in units by name, and the devices it may see.
+    """The resources of one holder: units by name, and the devices that it may use.
 
-    `gpu_ids` are entries for CUDA_VISIBLE_DEVICES: several whole GPUs, or the one it has a share
-    of. Devices of other kinds are there too, as "TPU:0". `number` tells two equal grants apart.
+    `gpu_ids` are entries for CUDA_VISIBLE_DEVICES: several whole GPUs, or the one GPU of which the
+    holder has a fraction. Other devices appear there too, in the form "TPU:0". `number`
+    distinguishes grants that are otherwise equal.
     """
 
     number: int
@@ -32,15 +34,15 @@ class Grant:
 
 
 class ResourceSet:
-    """The account of one node.
+    """The resource pool of a node or of a bundle.
 
     Args:
-        total: units by resource name. GPUs come whole.
-        gpu_ids: how CUDA_VISIBLE_DEVICES names each GPU; "0", "1", ... when there is none. And the
-            devices of other kinds, as "TPU:0": what has no ids here is an amount and no more.
-        is_part: these are a part of a node's, which may be a share of one GPU.
+        total: units by resource name. The number of GPUs must be whole.
+        gpu_ids: the name of each GPU in CUDA_VISIBLE_DEVICES (by default "0", "1", ...), and of
+            other devices in the form "TPU:0". A resource without ids is only counted.
+        is_part: the pool is a part of a node's pool, so it may have a fraction of one GPU.
 
-    Raises OptionError where the GPUs are no whole number, or not as many as `gpu_ids`.
+    Raises OptionError if the number of GPUs is not whole or does not match `gpu_ids`.
     """
 
     def __init__(
@@ -52,8 +54,8 @@ class ResourceSet:
             gpu_count += 1
         elif rest:
             raise OptionError("a node's num_gpus must be a whole number", option="num_gpus")
-        others = [each for each in gpu_ids if device_kind(each) != GPU]
-        ids = tuple(each for each in gpu_ids if device_kind(each) == GPU)
+        other_devices = [device for device in gpu_ids if device_kind(device) != GPU]
+        ids = tuple(device for device in gpu_ids if device_kind(device) == GPU)
         ids = ids or tuple(str(index) for index in range(gpu_count))
         if len(ids) != gpu_count:
             message = f"a node of {gpu_count} GPUs has {len(ids)} GPU ids: {', '.join(ids)}"
@@ -61,41 +63,41 @@ class ResourceSet:
         self.total: dict[str, int] = dict(total)
         self._free: dict[str, int] = dict(total)
         self._whole = {
-            each: min(total.get(device_kind(each), 0), RESOURCE_UNITS) for each in (*ids, *others)
+            device: min(total.get(device_kind(device), 0), RESOURCE_UNITS)
+            for device in (*ids, *other_devices)
         }
-        """Of each device: all of it, or the share that this is the account of."""
+        """The units of each device that belong to this pool: the whole device, or a fraction."""
         self._device_free = dict(self._whole)
         self._kinds = sorted(set(map(device_kind, self._whole)))
         self._grants: dict[int, Grant] = {}
         self._lent: set[int] = set()
         self._owed: dict[str, int] = {}
-        """What two hold at a time, since one of them waited; names with a debt only."""
+        """The overcommitted units by resource name. Zeros are left out."""
         self._next_number = 1
 
     def __repr__(self) -> str:
-        """Free of total per resource, and the count of grants."""
         parts = [f"{name} {self._free[name]}/{self.total[name]}" for name in sorted(self.total)]
         return f"[ResourceSet: {', '.join(parts)} | {len(self._grants)} grants]"
 
     @property
     def available(self) -> dict[str, int]:
-        """Units that nobody holds, by name."""
+        """The free units by resource name."""
         return dict(self._free)
 
     @property
     def offered(self) -> dict[str, int]:
-        """What a request may name and find free: here the same."""
+        """The free units under every name that a request may use. ResourcePools adds its bundles."""
         return self.available
 
     @property
     def offered_total(self) -> dict[str, int]:
-        """What a request may name at all: here all there is."""
+        """The total units under every name that a request may use."""
         return self.total
 
     def shortage(self, request: Mapping[str, int]) -> dict[str, tuple[int, int]]:
-        """Return what this node could never meet, as {name: (requested, total)}, in units.
+        """Return the amounts that this node could never supply, as {name: (requested, total)}.
 
-        An empty dict says that an idle node meets the request; an unknown name has a total of 0.
+        The result is empty if the request fits the idle node. An unknown resource has a total of 0.
         """
         return {
             name: (units, self.total.get(name, 0))
@@ -112,17 +114,17 @@ class ResourceSet:
         return not self._kinds or self._choose(request) is not None
 
     def acquire(self, request: Mapping[str, int]) -> Grant | None:
-        """Take all of the request, or nothing and return None."""
+        """Take the whole request, or take nothing and return None."""
         if not self.fits(request):
             return None
         if any(units < 0 for units in request.values()):
-            raise InternalError(f"a request for a negative amount reached the account: {request}")
+            raise InternalError(f"a resource request has a negative amount: {request}")
         for name, units in request.items():
             self._free[name] -= units
         return self._grant(request, self._choose(request) or ())
 
     def fits_beside(self, request: Mapping[str, int], holders: Collection[Grant]) -> bool:
-        """Return whether the request could be met if what these holders have were free."""
+        """Return whether the request would fit if the resources of `holders` were free."""
         spare, devices = self._spare(holders)
         for name, units in request.items():
             if units > self._free.get(name, 0) + spare.get(name, 0):
@@ -132,12 +134,10 @@ class ResourceSet:
     def acquire_beside(
         self, request: Mapping[str, int], holders: Collection[Grant]
     ) -> Grant | None:
-        """Take all of the request, or nothing and return None.
+        """Like acquire(), but count the resources of `holders` as free.
 
-        Args:
-            request: units by name.
-            holders: what they have counts as free: they wait, for this perhaps. What is taken of
-                it is owed until one of the two is released.
+        The holders are blocked, possibly on the very task that makes this request. The units taken
+        from them are a debt until one of the two grants is released.
         """
         if not self.fits_beside(request, holders):
             return None
@@ -147,7 +147,7 @@ class ResourceSet:
         return self._grant(request, gpu_ids)
 
     def _spare(self, holders: Collection[Grant]) -> tuple[dict[str, int], dict[str, int]]:
-        """Return what these hold and nobody beside them yet, by name and by device."""
+        """Return the units of these holders that are not overcommitted yet, by name and by device."""
         spare = {name: -units for name, units in self._owed.items()}
         devices: dict[str, int] = {}
         for grant in holders:
@@ -167,9 +167,11 @@ class ResourceSet:
         return grant
 
     def release(self, grant: Grant) -> None:
-        """Give back what the grant holds; of lent CPUs, nothing. Once only."""
+        """Free a grant's resources, except for CPUs that it has already released."""
         if self._grants.pop(grant.number, None) is None:
-            raise InternalError(f"grant {grant.number} was released twice, or is not of this node")
+            raise InternalError(
+                f"grant {grant.number} was released twice, or belongs to another node"
+            )
         for name, units in grant.amounts.items():
             if name != CPU or grant.number not in self._lent:
                 self._return(name, units)
@@ -179,21 +181,21 @@ class ResourceSet:
 
     @property
     def lent_count(self) -> int:
-        """How many grants are lent at the moment."""
+        """The number of grants whose CPUs are currently released."""
         return len(self._lent)
 
     def lend(self, grant: Grant) -> None:
-        """Free the grant's CPUs while its worker waits. Lending twice changes nothing."""
+        """Release a grant's CPUs while its worker is blocked. This is idempotent."""
         self._check_held(grant)
         if grant.number not in self._lent:
             self._lent.add(grant.number)
             self._return(CPU, grant.amounts.get(CPU, 0))
 
     def reclaim(self, grant: Grant) -> None:
-        """Take lent CPUs back at once, for a worker that goes on without asking.
+        """Take released CPUs back at once, because the worker resumes without asking.
 
-        The node then runs more than it has CPUs for a while; what is missing is owed, so that
-        nothing new starts before it is paid.
+        The node may then run more tasks than it has CPUs. The excess is a debt, so nothing new
+        starts until it is repaid.
         """
         self._check_held(grant)
         if grant.number in self._lent:
@@ -213,13 +215,13 @@ class ResourceSet:
             owed = self._owed.get(name, 0)
             free = self._free[name]
             if free < 0 or owed < 0 or (owed and free) or free + held[name] - owed != total:
-                account = f"free {free} + held {held[name]} - owed {owed}, total {total}"
-                raise InternalError(f"the account of {name} does not balance: {account}")
+                balance = f"free {free} + held {held[name]} - owed {owed}, total {total}"
+                raise InternalError(f"the pool of {name} does not balance: {balance}")
         for device, free in self._device_free.items():
             if free != self._whole[device] - device_held[device]:
                 raise InternalError(f"device {device} has {free} free, {device_held[device]} held")
         if not self._lent <= self._grants.keys():
-            raise InternalError("CPUs are lent of grants that were released")
+            raise InternalError("a released grant is still marked as blocked")
 
     def _take(self, name: str, units: int) -> None:
         taken = min(units, self._free.get(name, 0))
@@ -245,13 +247,13 @@ class ResourceSet:
     def _choose(
         self, request: Mapping[str, int], spare: Mapping[str, int] | None = None
     ) -> tuple[str, ...] | None:
-        """Return devices for a request, or None: a share fits one of them, more are whole ones.
+        """Return the devices for a request, or None if there are too few.
 
-        A share goes to the one that is fullest already, which leaves whole ones for who needs them.
+        A fractional request goes to the fullest device that it fits (best fit), which keeps whole
+        devices free. A request for more than one unit gets whole devices.
 
         Args:
-            request: units by name.
-            spare: what counts as free of each, beside what is.
+            spare: additional units of each device that count as free.
         """
         chosen: tuple[str, ...] = ()
         for kind in self._kinds:
@@ -264,10 +266,10 @@ class ResourceSet:
                 if device_kind(device) == kind
             }
             if units <= RESOURCE_UNITS:
-                roomy = [device for device, units_free in free.items() if units_free >= units]
-                if not roomy:
+                fitting = [device for device, units_free in free.items() if units_free >= units]
+                if not fitting:
                     return None
-                chosen += (min(roomy, key=free.__getitem__),)
+                chosen += (min(fitting, key=free.__getitem__),)
                 continue
             whole = [device for device, units_free in free.items() if units_free == RESOURCE_UNITS]
             count = units // RESOURCE_UNITS
@@ -278,20 +280,20 @@ class ResourceSet:
 
 
 def read_request(fields: Any) -> dict[str, int]:
-    """Return a request that came in a message, checked, without its zeros.
+    """Validate a resource request from a message, and drop its zero amounts.
 
-    Raises RemoteProtocolError where it is no dict of names to units that can be counted.
+    Raises RemoteProtocolError unless it maps names to valid amounts.
     """
     if not is_amounts(fields):
-        raise RemoteProtocolError("a resource request maps names to units that can be counted")
+        raise RemoteProtocolError("a resource request must map names to valid amounts")
     return {name: units for name, units in fields.items() if units}
 
 
 def _share(amounts: Mapping[str, int], device: str) -> int:
-    """Return how much of a device somebody has who holds these amounts, and this device."""
+    """Return the units of one assigned device that a holder of these amounts uses."""
     return min(amounts[device_kind(device)], RESOURCE_UNITS)
 
 
 def _is_ragged(gpu_units: int) -> bool:
-    """More than one GPU, and not a whole number of them."""
+    """Return whether the amount is more than one GPU but not a whole number."""
     return gpu_units > RESOURCE_UNITS and gpu_units % RESOURCE_UNITS != 0

@@ -1,10 +1,11 @@
-"""The global decision for one request: which node it goes to.
+"""Node selection: the global scheduling decision for one request.
 
-What    choose() takes the node with the shortest estimated wait plus time to fetch missing inputs,
-        within label selectors, affinity and SPREAD; this node wherever it is nearly as good, and
-        else one of the best few. shortage() says why there is none.
-Never   draws a random number: chance comes from the seed, so that a run can be repeated.
-Spec    OSDI'18, section 4.2.2.
+choose() minimizes the estimated queueing delay plus the time to fetch missing inputs, subject to
+label selectors, node affinity and SPREAD. It prefers the local node if that is nearly as good as
+the best one, and otherwise picks one of the best few at random. All randomness derives from the
+caller's seed, so runs are reproducible.
+
+See section 4.2.2 of the Ray paper (OSDI 2018).
 """
 
 from __future__ import annotations
@@ -23,38 +24,39 @@ from .load_table import ALIVE, LoadTable
 DEFAULT, SPREAD = "DEFAULT", "SPREAD"
 
 MOVE_US = 500.0
-"""What moving work to another node costs: two messages, and a queue entered from the back."""
+"""The cost of moving work to another node: two messages, and a place at the back of its queue."""
 
 _HELD_US = 10_000.0
-"""Estimated wait for something other than CPUs that somebody holds: nobody knows how long."""
+"""The assumed wait for a resource other than CPU that is in use. The real wait is unknown."""
 
 _BYTES_PER_US = 500.0
-"""Bandwidth between nodes that missing inputs are priced with: 500 MB/s."""
+"""The assumed bandwidth between nodes for fetching inputs: 500 MB/s."""
 
 LOOK_AT_MAX = 64
-"""Nodes that one decision compares: a sample this large is as good as all, and costs the same
-in a cluster of a thousand."""
+"""The number of nodes that one decision compares. A sample of this size is as good as comparing all
+nodes, and its cost does not grow with the cluster."""
 
 _SCAN_MAX = 4 * LOOK_AT_MAX
-"""Nodes that are scanned for those with room."""
+"""The number of nodes to scan in search of free resources."""
 
 _BEST_MAX = 8
-"""A request goes to one of so many of the best nodes: many nodes decide by the same table."""
+"""A request goes to a random one of this many best nodes, because many nodes decide from the same
+table at the same time."""
 
 _ROUND = 1 << 64
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What something that is to be placed needs of a node.
+    """The requirements that a task, an actor or a bundle has of a node.
 
     Args:
-        amounts: units by resource.
-        rules: its label selector.
-        node: the node it asks for, b"" where it asks for none.
-        soft: whether another node will do where that one is gone.
+        amounts: units by resource name.
+        rules: the label selector.
+        node: the node of a node affinity, or b"".
+        soft: whether another node is acceptable if that node is gone.
         strategy: DEFAULT or SPREAD.
-        preferred: conditions on labels: a node that meets them before one that does not.
+        preferred: soft label conditions. A node that meets them goes before one that does not.
     """
 
     amounts: Mapping[str, int]
@@ -70,11 +72,11 @@ class Request:
 
     @property
     def cpus(self) -> float:
-        """CPUs a task of it holds; one that holds none is counted as one."""
+        """The CPUs that one task holds. A task without CPUs counts as 1."""
         return self.amounts.get(CPU, 0) / RESOURCE_UNITS or 1.0
 
     def may_run_on(self, table: LoadTable, node: bytes) -> bool:
-        """Return whether a node could run it at all, affinity aside."""
+        """Return whether the node has the required labels and total resources. Ignores affinity."""
         if self.rules:
             labels = table.rows[node].labels
             if not all(rule.holds(labels) for rule in self.rules):
@@ -82,25 +84,25 @@ class Request:
         return table.fits_ever(node, self.amounts)
 
     def prefers(self, table: LoadTable, node: bytes) -> bool:
-        """Return whether a node meets the conditions that are no more than wishes."""
+        """Return whether the node meets the soft label conditions."""
         labels = table.rows[node].labels
         return all(rule.holds(labels) for rule in self.preferred)
 
 
 @dataclass(frozen=True, slots=True)
 class Locality:
-    """Where the inputs of a task are.
+    """The location of a task's inputs.
 
     Args:
-        total_bytes: all of them together.
-        at: how many of these bytes a node has; nodes that have none are left out.
+        total_bytes: the size of all inputs.
+        at: the bytes of input on each node. Nodes without any are left out.
     """
 
     total_bytes: int = 0
     at: Mapping[bytes, int] = field(default_factory=dict)
 
     def fetch_us(self, node: bytes) -> float:
-        """Return how long a node needs to get what it lacks."""
+        """Return the time that a node needs to fetch the inputs that it lacks."""
         return max(0, self.total_bytes - self.at.get(node, 0)) / _BYTES_PER_US
 
 
@@ -109,17 +111,17 @@ NOWHERE = Locality()
 
 @dataclass(frozen=True, slots=True)
 class Where:
-    """What an option says of the node that something is to run on.
+    """The placement constraints in the options of a task or an actor.
 
     Args:
-        rules: its label selector.
-        node: the node it asks for, b"" where it asks for none.
-        soft: whether another node will do where that one is gone.
+        rules: the label selector.
+        node: the node of a node affinity, or b"".
+        soft: whether another node is acceptable if that node is gone.
         strategy: DEFAULT or SPREAD.
-        preferred: conditions on labels that are wishes: any node will do where none meets them.
-        group: the placement group it runs in, b"" for none.
-        bundle: which of the group's bundles; -1: any.
-        near: the node was chosen for its inputs: no wish of anybody's.
+        preferred: soft label conditions. Any node is acceptable if no node meets them.
+        group: the placement group, or b"".
+        bundle: the bundle index within the group, or -1 for any bundle.
+        for_locality: the scheduler chose `node` for data locality; the user did not ask for it.
     """
 
     rules: tuple[LabelRule, ...] = ()
@@ -132,49 +134,49 @@ class Where:
     near: bool = False
 
     def request(self, amounts: Mapping[str, int]) -> Request:
-        """Return the request of something that needs these units, and goes where this says."""
+        """Return the request for these amounts under these constraints."""
         return Request(amounts, self.rules, self.node, self.soft, self.strategy, self.preferred)
 
     def amounts(self, amounts: Mapping[str, int]) -> dict[str, int]:
-        """Return what it needs, by the names of the account that it is taken from."""
+        """Return the amounts under the resource names of the pool that they are drawn from."""
         return in_group(amounts, self.group, self.bundle)
 
     def without_wishes(self) -> Where:
-        """Return where it may run, when nobody is to be preferred any more."""
+        """Return the constraints without soft node affinity and soft label conditions."""
         if not (self.preferred or (self.node and self.soft)):
             return self
         node = b"" if self.soft else self.node
-        may = Where(self.rules, node, group=self.group, bundle=self.bundle)
-        return ANYWHERE if may == ANYWHERE else may
+        required = Where(self.rules, node, group=self.group, bundle=self.bundle)
+        return ANYWHERE if required == ANYWHERE else required
 
 
 ANYWHERE = Where()
 
 
 def read_where(fields: Sequence[Any] | None) -> Where:
-    """Return what a message says of the node, or ANYWHERE for None.
+    """Decode the placement constraints in a message. None means ANYWHERE.
 
     Args:
-        fields: as is_where() takes them (zray/protocol/task_validators.py).
+        fields: a value that is_where() in zray/protocol/task_validators.py accepts.
     """
     if fields is None:
         return ANYWHERE
-    strategy, node, soft, selector, group, wishes = (*fields, None, None)[:6]
-    identity, bundle, _captures = group or (b"", -1, False)
+    strategy, node, soft, selector, group, preferred = (*fields, None, None)[:6]
+    group_id, bundle, _captures = group or (b"", -1, False)
     where = Where(
         read_selector(selector),
         node,
         soft,
         strategy,
-        read_selector(wishes or {}),
-        identity,
+        read_selector(preferred or {}),
+        group_id,
         bundle,
     )
     return ANYWHERE if where == ANYWHERE else where
 
 
 def chance(*parts: bytes | int) -> float:
-    """Return a number in [0, 1) that looks random and is the same for the same parts."""
+    """Return a pseudo-random number in [0, 1) that depends only on the arguments."""
     state = 0x9E3779B97F4A7C15
     for part in parts:
         number = int.from_bytes(part, "big") if isinstance(part, bytes) else part
@@ -184,7 +186,7 @@ def chance(*parts: bytes | int) -> float:
     return state / _ROUND
 
 
-# ------------------------------------------------------------------------------------ one request
+# -- choosing a node -----------------------------------------------------------------------------
 
 
 def choose(
@@ -197,16 +199,12 @@ def choose(
     avoid: Collection[bytes] = (),
     free_only: bool = False,
 ) -> bytes | None:
-    """Return the node for one request, None where no node could ever run it.
+    """Return the best node for a request, or None if no node is eligible.
 
     Args:
-        request: what it needs.
-        table: what is known of the nodes.
-        locality: where its inputs are.
-        seed: for SPREAD a counter that grows by one each time, else any number.
-        now: seconds.
-        avoid: nodes that have just refused.
-        free_only: of the other nodes only those that have room now are worth it.
+        seed: for SPREAD, a counter that grows by one with each call; otherwise any number.
+        avoid: nodes that have just refused a request.
+        free_only: consider other nodes only if they have the resources free now.
     """
     if request.node:
         alive = request.node in table.rows and request.node in table.candidates
@@ -216,47 +214,50 @@ def choose(
             return None
     if request.strategy == SPREAD:
         return _spread(request, table, seed)
-    prices = []
+    costs = []
     for node in _sample(request, table, locality, seed, free_only=free_only):
         if node in avoid:
             continue
-        price_us = table.wait_us(node, now)
+        cost_us = table.wait_us(node, now)
         if not table.fits_now(node, request.amounts):
-            price_us = max(price_us, _held_us(node, request, table))
+            cost_us = max(cost_us, _held_us(node, request, table))
         if locality.total_bytes:
-            price_us += locality.fetch_us(node)
-        prices.append((price_us, node))
-    if not prices:
+            cost_us += locality.fetch_us(node)
+        costs.append((cost_us, node))
+    if not costs:
         return None
-    lowest = min(price for price, _node in prices)
-    near = sorted(pair for pair in prices if pair[0] <= lowest + MOVE_US)
-    if any(node == table.own for _price, node in near):
+    lowest = min(cost for cost, _node in costs)
+    nearly_best = sorted(pair for pair in costs if pair[0] <= lowest + MOVE_US)
+    if any(node == table.own for _cost, node in nearly_best):
         return table.own
-    best = near[:_BEST_MAX]
+    best = nearly_best[:_BEST_MAX]
     return best[int(chance(seed, table.own, 1) * len(best))][1]
 
 
 def _held_us(node: bytes, request: Request, table: LoadTable) -> float:
-    """Return the least wait where not all is free: CPUs change hands soon, the rest does not."""
+    """Return the minimum wait at a node that lacks free resources.
+
+    CPUs become free soon. Other resources usually do not.
+    """
     others = {name: units for name, units in request.amounts.items() if name != CPU}
     return MOVE_US if table.fits_now(node, others) else _HELD_US
 
 
 def _spread(request: Request, table: LoadTable, counter: int) -> bytes | None:
-    """Take the next node in turn; one that has room now before one that has not."""
+    """Choose a node round robin, and skip those that lack free resources if possible."""
     nodes = [node for node in table.candidates if request.may_run_on(table, node)]
     if not nodes:
         return None
-    # Nodes that begin to count at the same moment begin at different places.
+    # The offset keeps nodes whose counters are equal from choosing the same target.
     start = counter + int(chance(table.own) * len(nodes))
-    turns = [nodes[(start + step) % len(nodes)] for step in range(len(nodes))]
-    return next((node for node in turns if table.fits_now(node, request.amounts)), turns[0])
+    rotation = [nodes[(start + step) % len(nodes)] for step in range(len(nodes))]
+    return next((node for node in rotation if table.fits_now(node, request.amounts)), rotation[0])
 
 
 def _sample(
     request: Request, table: LoadTable, locality: Locality, seed: int, *, free_only: bool
 ) -> Iterator[bytes]:
-    """Yield nodes that could run it: this one, those with its inputs, then from a random place."""
+    """Yield eligible nodes: this node, the nodes with inputs, and then others from a random start."""
     nodes = table.candidates
     first = [
         node
@@ -264,37 +265,37 @@ def _sample(
         if node in table.rows and table.rows[node].state == ALIVE
     ]
     if request.preferred:
-        liked = [
+        preferred = [
             node
             for node in nodes
             if request.prefers(table, node) and request.may_run_on(table, node)
         ]
-        nodes = liked or nodes
-        first = [node for node in first if node in liked or not liked]
-    found = 0
+        nodes = preferred or nodes
+        first = [node for node in first if node in preferred or not preferred]
+    count = 0
     for node in first:
         if request.may_run_on(table, node):
-            found += 1
+            count += 1
             yield node
     start = int(chance(seed, table.own) * len(nodes))
-    # Where all are busy, a look at all of a thousand each time would be what keeps this one busy.
+    # Bound the scan. If all of a thousand nodes are busy, full scans would overload this node.
     for step in range(min(len(nodes), _SCAN_MAX) if free_only else len(nodes)):
         node = nodes[(start + step) % len(nodes)]
         if free_only and not table.fits_now(node, request.amounts):
             continue
         if node not in first and request.may_run_on(table, node):
-            found += 1
+            count += 1
             yield node
-            if found >= LOOK_AT_MAX:
+            if count >= LOOK_AT_MAX:
                 return
 
 
 def shortage(request: Request, table: LoadTable) -> str:
-    """Return why no node can run a request, for people; "" where one can."""
+    """Return a message that explains why no node can run a request, or "" if one can."""
     nodes = table.candidates
     if request.node and not request.soft:
         if request.node not in nodes:
-            return f"node {request.node.hex()} is not alive, or out of reach"
+            return f"node {request.node.hex()} is not alive, or is unreachable"
         nodes = [request.node]
     labelled = [
         node for node in nodes if all(rule.holds(table.rows[node].labels) for rule in request.rules)

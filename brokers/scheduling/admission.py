@@ -1,10 +1,9 @@
-"""Room for what may begin here now, and who makes room for what was lost.
+"""Admission control: whether work gets its resources now, and what blocked tasks give up.
 
-What    A task that waits keeps what it holds, but for its CPUs. Only what has run before and was
-        lost may have that as well: perhaps the task waits for just this, and neither would ever
-        end. One that waits for an object that does not come makes room after a second, any other
-        one after half a minute.
-Never   gives away what somebody uses who does not wait.
+A blocked task releases its CPUs and keeps its other resources. Recovery work (a retry after a
+crash, or lineage reconstruction) may overcommit those as well. The blocked task may be waiting for
+that very work, for example while it holds the only GPU, and the two would deadlock. The resources
+of a task that is not blocked are never overcommitted.
 """
 
 from __future__ import annotations
@@ -16,47 +15,45 @@ from .state import Books
 from .types import WorkerState
 
 OBJECT_S = 1.0
-"""Who has waited for an object for so long makes room: it seems that no node has it."""
+"""Recovery work may use the resources of a task that has waited this long for an object. By then
+the object is probably lost."""
 ANYTHING_S = 30.0
-"""Who has waited for anything else does: for a task, say, that waits for the object in turn."""
+"""The same limit for any other wait, such as for a task that in turn waits for the lost object."""
 
 
 class Room:
-    """That of one node.
+    """The admission control of one node."""
 
-    Args:
-        books: of its scheduler.
-    """
-
-    def __init__(self, books: Books) -> None:
-        self._books = books
+    def __init__(self, state: Books) -> None:
+        self._books = state
         self.awaits_object: Callable[[bytes], bool] = lambda _process: False
-        """Set by the node: whether a process waits for an object that is not here."""
+        """Returns whether a process waits for an object that is not on this node. Set by the node.
+        """
         self.awaits_memory: Callable[[bytes], bool] = lambda _process: False
-        """Set by the node: whether it waits for nothing but room for what is on its way here."""
+        """Returns whether a process waits only for space in the object store. Set by the node."""
         self._keeping: dict[bytes, bool] = {}
-        """Workers that wait and keep their CPUs, and whether they did not wait for memory when
-        look() saw them last."""
+        """The blocked workers that keep their CPUs. The value is True if the last tick() found the
+        worker waiting for something other than memory."""
 
     def has(self, amounts: Mapping[str, int], *, was_lost: bool) -> bool:
-        """Return whether take() would return something."""
+        """Return whether acquire() would succeed."""
         resources = self._books.resources
         return resources.fits(amounts) or (
             was_lost and resources.fits_beside(amounts, self._held_by_waiting())
         )
 
     def take(self, amounts: Mapping[str, int], *, was_lost: bool) -> Grant | None:
-        """Take these amounts, or nothing and return None."""
+        """Take all of these amounts, or take nothing and return None."""
         grant = self._books.resources.acquire(amounts)
         if grant is None and was_lost:
             return self._books.resources.acquire_beside(amounts, self._held_by_waiting())
         return grant
 
     def waits(self, worker: WorkerState) -> None:
-        """The task of a worker waits: others may have its CPUs.
+        """Release the CPUs of a blocked worker, unless it waits for space in the object store.
 
-        Not where memory is full and the task waits for it: whoever began in its place would need
-        memory for arguments of its own, until each had a part of them and none could run.
+        In that case each task that started in its place would need memory for its own arguments,
+        until every task had a part of its arguments and none could run.
         """
         if worker.grant is None:
             return
@@ -66,24 +63,25 @@ class Room:
             self._books.resources.lend(worker.grant)
 
     def look(self) -> bool:
-        """Have those lend their CPUs who wait for something else by now; whether any did.
+        """Release the CPUs of workers that no longer wait for memory. Return whether any were.
 
-        Whoever is seen so for the first time may have what it needs, and be about to say so.
+        A worker must be seen so twice, because the first time it may be about to report that it is
+        unblocked.
         """
-        lent = False
-        for process, was_else in list(self._keeping.items()):
+        released = False
+        for process, seen_before in list(self._keeping.items()):
             worker = self._books.workers.get(process)
             if worker is None or not worker.blocked or worker.grant is None:
                 del self._keeping[process]
             elif self.awaits_memory(process):
                 self._keeping[process] = False
-            elif was_else:
+            elif seen_before:
                 del self._keeping[process]
                 self._books.resources.lend(worker.grant)
-                lent = True
+                released = True
             else:
                 self._keeping[process] = True
-        return lent
+        return released
 
     def _held_by_waiting(self) -> list[Grant]:
         now = self._books.now

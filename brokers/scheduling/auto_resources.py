@@ -1,8 +1,8 @@
-"""Tasks and actors that are given what their kind has used: memory="auto", num_cpus="auto".
+"""Automatic resource sizing for tasks and actors with memory="auto" or num_cpus="auto".
 
-What    Until a function has been seen, one of its tasks runs at a time. Then all that waits, and
-        what comes, asks for a high quantile of what was used, and no more than a node has.
-Never   changes an amount that a user has named.
+Until a function has been measured, its tasks run one at a time as a trial. After that, queued and
+new tasks request a high quantile of the measured usage, capped at what a single node has. An amount
+that the user has given explicitly never changes.
 """
 
 from __future__ import annotations
@@ -21,40 +21,35 @@ from .types import TRIAL, Claim, Range, Shape, TaskClass
 
 
 class Fitting:
-    """That of one node.
+    """The automatic resource sizing of one node."""
 
-    Args:
-        books: of its scheduler.
-        places: know how much each node has.
-    """
-
-    def __init__(self, books: Books, places: Places) -> None:
-        self._books = books
-        self._places = places
+    def __init__(self, state: Books, feasibility: Places) -> None:
+        self._books = state
+        self._places = feasibility
         self.uses = Uses()
         self._learning: dict[str, list[TaskClass]] = {}
-        """Functions that are to get what they need, by name."""
+        """The automatically sized task classes, by function name."""
 
     def declared(self, task_class: TaskClass) -> None:
-        """A client has such a function."""
-        name, learns = task_class.name, task_class.learns
-        self.uses.asks(name, task_class.spec.resources, learns, is_class=False)
-        if learns:
+        """Register a task class, and size it if it has automatic resources."""
+        name, auto_resources = task_class.name, task_class.learns
+        self.uses.asks(name, task_class.spec.resources, auto_resources, is_class=False)
+        if auto_resources:
             self._learning.setdefault(name, []).append(task_class)
             task_class.shape = self._shape_of(task_class)
 
     def client_died(self, client: bytes) -> None:
-        """Nobody calls its functions any more."""
         for name, classes in list(self._learning.items()):
             self._learning[name] = [each for each in classes if each.client != client]
             if not self._learning[name]:
                 del self._learning[name]
 
     def saw(self, task_class: TaskClass, used: list[int] | None) -> None:
-        """A task has ended, and has used this: those that wait may need something else.
+        """Record the usage of a finished task, and resize the queued tasks of its function.
 
-        None: it was over too soon to be looked at, or to take much memory. That counts where its
-        like are held back because others of this name, of another program say, have taken much.
+        `used` is None if the task ended too soon to be sampled, so it cannot have used much memory.
+        That counts as a sample only if earlier tasks of the same name, perhaps of another program,
+        used so much memory that they hold this function back.
         """
         name = task_class.name
         if used is None:
@@ -65,107 +60,108 @@ class Fitting:
         for each in self._learning.get(name, ()):
             self._fit(each)
 
-    def claimed(self, claim: Claim, details: Mapping[str, Any]) -> None:
-        """An actor looks for a place: it is to hold what others of its class have used."""
-        name, learns = details["class"], tuple(details.get("learns", ()))
-        self.uses.asks(name, details["placement"], learns, is_class=True)
-        if not learns:
+    def claimed(self, request: Claim, details: Mapping[str, Any]) -> None:
+        """Size an actor's request by the measured usage of its class."""
+        name, auto_resources = details["class"], tuple(details.get("learns", ()))
+        self.uses.asks(name, details["placement"], auto_resources, is_class=True)
+        if not auto_resources:
             return
-        needs = self._needs(name, learns, claim.where, named=claim.placement, is_class=True)
-        for amounts in (claim.placement, claim.resources) if needs else ():
-            _take_over(amounts, needs or {})
+        estimates = self._needs(
+            name, auto_resources, request.where, named=request.placement, is_class=True
+        )
+        for amounts in (request.placement, request.resources) if estimates else ():
+            _take_over(amounts, estimates or {})
 
     @property
     def tries(self) -> bool:
-        """Whether tasks wait until it is known what their function needs."""
+        """Whether any queued tasks wait for the trial run of their function."""
         return bool(self._learning) and any(
-            shape.care == TRIAL for shape in self._books.queues.shapes_waiting()
+            key.care == TRIAL for key in self._books.queues.shapes_waiting()
         )
 
     def look_again(self) -> None:
-        """The largest node may have left: nobody is to wait for more than there is."""
+        """Recompute all sizes. If the largest node has left, a request may no longer fit any node."""
         for classes in self._learning.values():
             for each in classes:
                 self._fit(each)
 
     def _fit(self, task_class: TaskClass) -> None:
-        shape = self._shape_of(task_class)
-        if shape != task_class.shape:
-            task_class.shape = shape
+        key = self._shape_of(task_class)
+        if key != task_class.shape:
+            task_class.shape = key
             self._refit(task_class)
 
     def _shape_of(self, task_class: TaskClass) -> Shape:
         where, env = task_class.where, task_class.shape.env
         amounts = read_request(task_class.spec.resources)
-        if where.group:  # Its bundles have what their author has said.
+        if where.group:  # The user has fixed the amounts of the bundles.
             return Shape(where.amounts(amounts), env, where)
-        name, learns = task_class.name, task_class.learns
-        needs = self._needs(name, learns, where, named=amounts, is_class=False)
-        if needs is None:
+        name, auto_resources = task_class.name, task_class.learns
+        estimates = self._needs(name, auto_resources, where, named=amounts, is_class=False)
+        if estimates is None:
             return Shape(amounts, env, where, care=TRIAL)
-        _take_over(amounts, needs)
+        _take_over(amounts, estimates)
         return Shape(amounts, env, where)
 
     def _needs(
         self,
         name: str,
-        learns: tuple[str, ...],
+        auto_resources: tuple[str, ...],
         where: Where,
         *,
         named: Mapping[str, int],
         is_class: bool,
     ) -> dict[str, int] | None:
-        """Return units of what is learnt, as much as one of the nodes has; None: not known yet.
+        """Return the automatically sized amounts, or None if there are no samples yet.
 
-        What is asked for has to fit one node whole: the CPUs of one and the memory of another
-        would be waited for in vain.
+        The amounts are capped at the totals of one node. A request for the CPUs of one node and the
+        memory of another could never be met.
 
         Args:
-            name: of the function or class.
-            learns: resources that it is to have as it needs them.
-            where: it may run.
-            named: units that its author has named.
-            is_class: whether it is a class.
+            name: the name of the function or class.
+            auto_resources: the resources to size.
+            explicit: the amounts that the user has given.
         """
-        needs = self.uses.needs(name, is_class=is_class)
-        if needs is None or where.group:
+        estimates = self.uses.needs(name, is_class=is_class)
+        if estimates is None or where.group:
             return None
         table = self._places.table
-        others = {each: units for each, units in named.items() if each not in learns}
+        others = {each: units for each, units in named.items() if each not in auto_resources}
         request = where.request(others)
         nodes = [where.node] if where.node in table.rows and not where.soft else table.candidates
-        # Who has too few CPUs takes longer; who has too little memory is stopped.
-        learnt = [each for each in (MEMORY, CPU) if each in learns]
-        found = [
-            [min(needs[each], table.rows[node].total.get(each, 0)) for each in learnt]
+        # Memory goes first: a task with too few CPUs is only slower, but one with too little memory
+        # is killed.
+        resources = [each for each in (MEMORY, CPU) if each in auto_resources]
+        capped = [
+            [min(estimates[each], table.rows[node].total.get(each, 0)) for each in resources]
             for node in nodes
             if request.may_run_on(table, node)
         ]
-        return dict(zip(learnt, max(found), strict=True)) if found else {}
+        return dict(zip(resources, max(capped), strict=True)) if capped else {}
 
     def _refit(self, task_class: TaskClass) -> None:
-        """What waits of a function asks for something else from now on."""
+        """Move the queued tasks of a task class to its new scheduling key."""
         queues = self._books.queues
-        for shape in queues.shapes_waiting():
-            if any(work.task_class is task_class for work in queues.by_shape[shape]):
-                for work in queues.take(shape):
+        for key in queues.shapes_waiting():
+            if any(work.task_class is task_class for work in queues.by_shape[key]):
+                for work in queues.take(key):
                     if work.task_class is task_class:
                         _reshape(work)
                     queues.add(work)
 
 
 def _reshape(work: Range) -> None:
-    """Give a range the shape of its function, but stay where it was dealt to."""
+    """Give a range the new amounts of its task class, but keep the node that it was assigned to."""
     old, new = work.shape, work.task_class.shape
     if old.care == TRIAL:
         work.alone = work.retries == 0 and not work.task_class.runs_once
-    care = old.care if old.care != TRIAL else new.care
-    work.shape = Shape(new.amounts, new.env, old.where, was_lost=old.was_lost, care=care)
+    throttle = old.care if old.care != TRIAL else new.care
+    work.shape = Shape(new.amounts, new.env, old.where, was_lost=old.was_lost, care=throttle)
 
 
-def _take_over(amounts: dict[str, int], needs: Mapping[str, int]) -> None:
-    """Put what is needed in the place of what was asked for; a request has no zeros."""
-    for resource, units in needs.items():
+def _take_over(amounts: dict[str, int], estimates: Mapping[str, int]) -> None:
+    """Overwrite the requested amounts with the estimates. A request must not contain zeros."""
+    for resource, units in estimates.items():
         amounts.pop(resource, None)
         if units:
             amounts[resource] = units

@@ -1,8 +1,7 @@
-"""What workers keep until their processes have ended: the GPUs of their last tasks.
+"""Reserves the GPUs of an exiting worker until its process has ended.
 
-What    CUDA frees a GPU's memory when the process ends, which may take a second. Whoever got the
-        GPU before that would find its memory taken.
-Never   ends a worker.
+CUDA frees GPU memory only when the process ends, which may take a second. A task that got the GPU
+before then would find its memory occupied.
 """
 
 from __future__ import annotations
@@ -11,18 +10,21 @@ from ..resources.node_resources import Grant, ResourceSet
 from .types import WorkerState
 
 LEAVING_S = 2.0
-"""A worker that stays for longer waits for tasks of its own, which may need the same GPU."""
+"""A worker that takes longer to exit is waiting for tasks that it submitted, which may need its
+GPU."""
 
 
 class Leaving:
-    """Grants of workers that were told to end."""
+    """The resource grants of workers that have been told to exit."""
 
     def __init__(self, resources: ResourceSet) -> None:
         self._resources = resources
         self._kept: dict[bytes, tuple[Grant, float]] = {}
 
     def release(self, worker: WorkerState, now: float) -> None:
-        """A worker has nothing to do; of what it held, GPUs are kept where it is to end."""
+        """Release an idle worker's resources. If the worker is about to exit, keep its GPUs
+        reserved.
+        """
         grant, worker.grant = worker.grant, None
         assert grant is not None
         if worker.retiring and grant.gpu_ids:
@@ -32,12 +34,11 @@ class Leaving:
             self._resources.release(grant)
 
     def ended(self, process: bytes) -> None:
-        """A process has ended."""
         if process in self._kept:
             self._resources.release(self._kept.pop(process)[0])
 
     def release_late(self, now: float) -> bool:
-        """Release what is kept for too long; returns whether anything was."""
+        """Release the grants that have exceeded EXIT_TIMEOUT_S. Return whether there were any."""
         late = [process for process, (_, since) in self._kept.items() if now - since > LEAVING_S]
         for process in late:
             self.ended(process)

@@ -1,8 +1,6 @@
-"""Where work may run: this node, and what it knows of the others.
+"""Decides whether work may run on this node, and whether another node has capacity for it.
 
-What    Whether this node is one that was asked for, whether something may begin here now, and
-        whether another node has room for it.
-Never   takes a node for anything but what its row of the load table says.
+All knowledge of other nodes comes from the load table.
 """
 
 from __future__ import annotations
@@ -19,87 +17,83 @@ from .types import Claim, Shape
 
 
 class Places:
-    """The nodes, as one of them sees them.
+    """The placement checks of one node."""
 
-    Args:
-        books: of this node.
-        node: its id.
-        labels: its labels.
-    """
-
-    def __init__(self, books: Books, node: bytes, labels: Mapping[str, str]) -> None:
-        self._books = books
+    def __init__(self, state: Books, node: bytes, labels: Mapping[str, str]) -> None:
+        self._books = state
         self.labels = dict(labels)
-        self.room = Room(books)
+        self.room = Room(state)
         self.table = LoadTable(node)
-        self.may_begin: Callable[[Shape], bool] = lambda _shape: True
-        """Set by oom_policy.py: whether there is memory for one more."""
+        self.may_begin: Callable[[Shape], bool] = lambda _key: True
+        """Returns whether there is memory for one more task. Set by the OOM policy."""
         self.holds_claims: Callable[[], bool] = lambda: False
-        """The same of actors."""
+        """Returns whether worker requests must wait for memory. Set by the OOM policy."""
         self.refused_until: dict[bytes, float] = {}
-        """Nodes that had no worker to spare, and when to ask them again."""
+        """The nodes that have refused a worker request, and when each may be asked again."""
 
-    def fits_here(self, shape: Shape) -> bool:
-        """Return whether a task of this shape may begin here now, if there is a worker."""
-        if (self._books.is_careful or shape.care) and not self.may_begin(shape):
+    def fits_here(self, key: Shape) -> bool:
+        """Return whether a task with this key may start here now, given an idle worker."""
+        if (self._books.is_careful or key.care) and not self.may_begin(key):
             return False
-        # The common case first: this is asked for each batch.
+        # The common case comes first, because this runs for every batch.
         return (
-            self._books.resources.fits(shape.amounts)
-            or (shape.was_lost and self.room.has(shape.amounts, was_lost=True))
-        ) and (shape.where is ANYWHERE or self.may_run_here(shape.where, shape.amounts))
+            self._books.resources.fits(key.amounts)
+            or (key.was_lost and self.room.has(key.amounts, was_lost=True))
+        ) and (key.where is ANYWHERE or self.may_run_here(key.where, key.amounts))
 
-    def claim_fits_here(self, claim: Claim) -> bool:
-        """Return whether what an actor needs is free, and it may live here."""
+    def claim_fits_here(self, request: Claim) -> bool:
+        """Return whether a worker request may be served on this node now."""
         return (
             not (self._books.is_short and self.holds_claims())
-            and self.room.has(claim.placement, was_lost=claim.was_lost)
-            and self.room.has(claim.resources, was_lost=claim.was_lost)
-            and self.may_run_here(claim.where, claim.placement)
+            and self.room.has(request.placement, was_lost=request.was_lost)
+            and self.room.has(request.resources, was_lost=request.was_lost)
+            and self.may_run_here(request.where, request.placement)
         )
 
     def may_run_here(self, where: Where, amounts: Mapping[str, int]) -> bool:
-        """Return whether this node is one that was asked for, if it were idle."""
-        books = self._books
-        if not books.takes_work and (not books.runs_work or self.table.has_others()):
+        """Return whether this node meets the constraints and would have the resources if it were
+        idle.
+        """
+        state = self._books
+        if not state.takes_work and (not state.runs_work or self.table.has_others()):
             return False
-        is_elsewhere = where.node not in (b"", self.table.own)
-        # Soft affinity to a node that is gone, or is leaving: here is as good as anywhere.
-        row = self.table.rows.get(where.node) if is_elsewhere else None
-        if is_elsewhere and (not where.soft or (row is not None and row.state == ALIVE)):
+        is_remote = where.node not in (b"", self.table.own)
+        # Soft affinity to a dead or draining node is ignored.
+        row = self.table.rows.get(where.node) if is_remote else None
+        if is_remote and (not where.soft or (row is not None and row.state == ALIVE)):
             return False
         if where.rules and not all(rule.holds(self.labels) for rule in where.rules):
             return False
         if where.preferred and self._is_preferred_elsewhere(where, amounts):
             return False
-        return not books.resources.shortage(amounts)
+        return not state.resources.shortage(amounts)
 
-    def could_run(self, shape: Shape) -> bool:
-        """Return whether a node that is there could run a task of this shape, if it were idle."""
-        request, table = shape.where.request(shape.amounts), self.table
+    def could_run(self, key: Shape) -> bool:
+        """Return whether any current node could run a task with this key if it were idle."""
+        request, table = key.where.request(key.amounts), self.table
         return (
-            bool(shape.where.group)  # What is there of a group, and is to come, is its own affair.
-            or self.may_run_here(shape.where, shape.amounts)
+            # The placement group manager decides whether a group is feasible.
+            bool(key.where.group)
+            or self.may_run_here(key.where, key.amounts)
             or any(request.may_run_on(table, node) for node in table.candidates)
         )
 
-    def others_wait(self, shape: Shape) -> bool:
-        """Return whether something of another shape is queued that a node could run."""
-        by_shape = self._books.queues.by_shape
-        return len(by_shape) > 1 and any(
-            queue and other is not shape and self.could_run(other)
-            for other, queue in by_shape.items()
+    def others_wait(self, key: Shape) -> bool:
+        """Return whether feasible tasks with another key are queued."""
+        by_key = self._books.queues.by_shape
+        return len(by_key) > 1 and any(
+            queue and other is not key and self.could_run(other) for other, queue in by_key.items()
         )
 
-    def stops_others(self, shape: Shape) -> bool:
-        """Return whether a shape waits here for a CPU, so that none of many others gets one."""
-        books = self._books
+    def stops_others(self, key: Shape) -> bool:
+        """Return whether this key waits for a CPU, so that the many other keys need not be tried."""
+        state = self._books
         return (
-            len(books.queues.by_shape) >= SHAPES_MANY
-            and CPU in shape.amounts
-            and not (shape.was_lost or shape.where.group or books.resources.fits({CPU: 1}))
-            and self.may_run_here(shape.where, shape.amounts)
-            and all(worker.lender is None for worker in books.workers.values())
+            len(state.queues.by_shape) >= SHAPES_MANY
+            and CPU in key.amounts
+            and not (key.was_lost or key.where.group or state.resources.fits({CPU: 1}))
+            and self.may_run_here(key.where, key.amounts)
+            and all(worker.lender is None for worker in state.workers.values())
         )
 
     def _is_preferred_elsewhere(self, where: Where, amounts: Mapping[str, int]) -> bool:
@@ -111,17 +105,17 @@ class Places:
             for node in table.candidates
         )
 
-    def has_room_elsewhere(self, shape: Shape, now: float) -> bool:
-        """Return whether some other node could run a task of this shape at once."""
+    def has_room_elsewhere(self, key: Shape, now: float) -> bool:
+        """Return whether another node could start a task with this key at once."""
         table = self.table
         if not table.has_others():
             return False
-        request = shape.where.request(shape.amounts)
+        request = key.where.request(key.amounts)
         return any(
             node != table.own
             and (not request.node or request.node == node)
             and now >= self.refused_until.get(node, 0.0)
             and request.may_run_on(table, node)
-            and table.fits_now(node, shape.amounts)
+            and table.fits_now(node, key.amounts)
             for node in table.candidates
         )

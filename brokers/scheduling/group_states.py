@@ -1,8 +1,7 @@
-"""What the scheduler of one node knows of placement groups: which are there, and which are gone.
+"""The scheduler's view of placement groups: which ones exist, and which have been removed.
 
-What    Work that names a group which is gone fails at once, whenever it comes; a group that nobody
-        here has heard of yet is looked up.
-Never   knows where a group's bundles are: the load table says where there is room for it.
+Work for a removed group fails at once, however late it arrives. The placement group manager looks
+up any group that this node does not know yet.
 """
 
 from __future__ import annotations
@@ -10,22 +9,24 @@ from __future__ import annotations
 from collections import OrderedDict
 
 _GONE_MAX = 10_000
-"""Removed groups that are remembered; one before these is looked up again."""
+"""The number of removed groups to remember. An older one is looked up again."""
 
 
 class GroupStates:
-    """The groups that are named here."""
+    """The state of each placement group that this node has seen."""
 
     def __init__(self) -> None:
         self.known: set[bytes] = set()
-        """Groups that there are, as far as was told."""
+        """The groups that are known to exist."""
         self.gone: OrderedDict[bytes, str] = OrderedDict()
-        """Groups that there are no more, and why, for people."""
+        """The removed groups, each with the reason to show to the user."""
         self.unknown: set[bytes] = set()
-        """Groups that work here names and nobody has told of: to be looked up."""
+        """The groups that local work refers to and that must be looked up."""
 
     def why_gone(self, group: bytes) -> str:
-        """Return why nothing runs in a group any more, "" where something may."""
+        """Return why a group was removed, or "" if it may exist. Schedules a lookup if it is
+        unknown.
+        """
         if group in self.gone:
             return self.gone[group]
         if group not in self.known:
@@ -33,17 +34,17 @@ class GroupStates:
         return ""
 
     def gone_of(self, group: bytes) -> bytes:
-        """Return the group where it is gone, else b""."""
+        """Return the group id if the group has been removed, and otherwise b""."""
         return group if group in self.gone else b""
 
     def is_there(self, group: bytes) -> None:
-        """There is such a group: what names it waits for it."""
+        """Record that a group exists, so that its work may wait for it."""
         if group not in self.gone:
             self.known.add(group)
             self.unknown.discard(group)
 
     def is_gone(self, group: bytes, reason: str) -> None:
-        """There is no such group any more, and never will be."""
+        """Record that a group has been removed. This is final."""
         self.known.discard(group)
         self.unknown.discard(group)
         self.gone[group] = reason
@@ -51,6 +52,8 @@ class GroupStates:
             self.gone.popitem(last=False)
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
-        assert not self.known & self.gone.keys(), "a group is there and gone"
-        assert not self.unknown & (self.known | self.gone.keys()), "what is known is looked up"
+        """Raise AssertionError if an invariant is broken."""
+        assert not self.known & self.gone.keys(), "a group is both known and removed"
+        assert not self.unknown & (self.known | self.gone.keys()), (
+            "a known group is being looked up"
+        )

@@ -1,10 +1,12 @@
-"""An idle node offers its workers to one that has more than it can do.
+"""Lets an idle node offer its workers to an overloaded node.
 
-What    A loaded node asks by itself (brokers/scheduling/spillback.py), by what it knows: where its
-        rows are old or it was refused a moment ago, it does not ask who has become idle since. So a
-        node with nothing to do tells one that waits, which answers by borrowing. One at a time, the
-        one with the longest queue most likely, and of many idle nodes as many as tasks wait.
-Never   lends by itself, or draws a random number: chance comes from the seed.
+An overloaded node requests workers by itself (spillback.py). But its load table may be stale, or it
+may be backing off after a refusal, so it can miss a node that has just become idle. The idle node
+therefore sends an offer, and the receiver replies with an ordinary worker request.
+
+A node offers to one node at a time, chosen at random and weighted by queued work. If many nodes are
+idle, only about as many make an offer as there are queued tasks. All randomness derives from a
+counter, so runs are reproducible.
 """
 
 from __future__ import annotations
@@ -17,54 +19,49 @@ from .state import Books
 from .types import Offer
 
 _LONG_US = 2_000.0
-"""A queue shorter than this is gone before an offer could pay for itself."""
+"""A shorter queue empties before an offer could help."""
 _AGAIN_S, _AGAIN_MAX_S = 0.01, 0.5
-"""After an offer the next one waits: first so long, then twice as long while nobody takes them."""
+"""The first and the longest delay between offers. The delay doubles while no offer is taken."""
 _REMEMBERED_S = 0.25
-"""Who was refused before that has found somebody else, or asks again."""
+"""A node that was refused longer ago has found another worker, or will ask again."""
 _LOOK_S = 0.05
-"""Where nobody waits, or others are to offer: look again after this."""
+"""The delay before the next check if no node needs help, or if other nodes are to offer it."""
 
 
 class Offering:
-    """What one node offers.
+    """The offers of one node."""
 
-    Args:
-        books: the node's.
-        table: what it knows of the others.
-    """
-
-    def __init__(self, books: Books, table: LoadTable) -> None:
-        self._books = books
+    def __init__(self, state: Books, table: LoadTable) -> None:
+        self._books = state
         self._table = table
         self._next = 0.0
         self._again_s = _AGAIN_S
         self._looks = 0
         self._refused: dict[bytes, float] = {}
-        """Who has asked for workers and got none, and when."""
+        """The nodes whose requests this node has refused, with the time of the refusal."""
 
     def refused(self, node: bytes, now: float) -> None:
-        """A node has asked for a worker, and there was none to spare: it is told of the next."""
+        """Remember a refused requester, to send it an offer when a worker is free."""
         self._refused[node] = now
 
     def taken(self) -> None:
-        """A node has got a worker: the next one that waits is told sooner."""
+        """Reset the backoff, because a node has taken a worker."""
         self._again_s = _AGAIN_S
 
     @property
     def is_idle(self) -> bool:
-        """Whether workers could be free here, and nobody here or elsewhere has asked for them."""
-        books = self._books
-        return not books.is_wanted and self._table.has_others() and books.resources.fits({CPU: 1})
+        """Whether this node has a free CPU that no local or remote work waits for."""
+        state = self._books
+        return not state.is_wanted and self._table.has_others() and state.resources.fits({CPU: 1})
 
     def due_s(self, now: float) -> float:
-        """Return in how many seconds tick() wants to be called."""
+        """Return the number of seconds until tick() is due."""
         if not self.is_idle:
             return float("inf")
         return 0.0 if self._refused else max(0.0, self._next - now)
 
     def tick(self, now: float) -> None:
-        """Time has passed: offer what is free here to somebody who waits."""
+        """Offer free workers to nodes that have queued work."""
         if not self.is_idle:
             return
         self._tell_refused(now)
@@ -80,14 +77,14 @@ class Offering:
         self._books.commands.append(Offer(node))
 
     def _tell_refused(self, now: float) -> None:
-        """Offer a free worker each to those who have asked in vain not long ago."""
+        """Send an offer to recently refused nodes, one for each free CPU."""
         if not self._refused:
             return
         rows = self._table.rows
         waiting = [
             node
-            for node, asked_at in self._refused.items()
-            if node in rows and now - asked_at < _REMEMBERED_S
+            for node, refused_at in self._refused.items()
+            if node in rows and now - refused_at < _REMEMBERED_S
         ]
         self._looks += 1
         waiting.sort(key=lambda node: chance(self._looks, self._table.own, node))
@@ -98,11 +95,10 @@ class Offering:
 
 
 def whom_to_help(table: LoadTable, *, seed: int) -> bytes | None:
-    """Return a node with a queue that is worth it; None where there is none, or others help.
+    """Return a node with a long queue, or None if there is none or other idle nodes will help.
 
     Args:
-        table: what is known of the nodes.
-        seed: another one each time.
+        seed: a different number for each call.
     """
     nodes = table.candidates
     if table.own not in nodes:
@@ -118,12 +114,12 @@ def whom_to_help(table: LoadTable, *, seed: int) -> bytes | None:
             waiting.append((row.node, row.wait_us * row.slots))
             tasks += row.queue_tasks
         idle += not row.queue_tasks
-    # A hundred idle nodes must not all help with five tasks.
+    # Offer only with a probability, so that a hundred idle nodes do not all help with five tasks.
     if not waiting or chance(seed, table.own, 4) * idle > tasks:
         return None
-    place = chance(seed, table.own, 3) * sum(work for _node, work in waiting)
+    point = chance(seed, table.own, 3) * sum(work for _node, work in waiting)
     for node, work in waiting:
-        place -= work
-        if place < 0:
+        point -= work
+        if point < 0:
             return node
     return waiting[-1][0]

@@ -1,10 +1,11 @@
-"""Workers of this node that run the tasks and actors of other nodes.
+"""The grantor side of spillback: leases this node's workers to other nodes.
 
-What    A node that asks for a worker gets one that is free, with the resources it needs, and has
-        it until it gives it back, or one of the two dies. Where only this node can do what it
-        wants, it may wait its turn here. What our own tasks wait for is wanted back.
-Never   takes a worker from its borrower by itself: it asks for it.
-Spec    docs/explanation/cluster.md.
+A requester gets a free worker together with the resources that it asked for, and keeps both until
+it returns the worker or one of the two nodes dies. A request that cannot be met at once is refused,
+unless the requester has no alternative; then it may wait here for its turn.
+
+If local work or another requester waits, this node revokes leases. A revocation is only a request:
+the requester returns the worker when its current task has finished.
 """
 
 from __future__ import annotations
@@ -26,22 +27,22 @@ from .state import Books
 from .types import RUNNING, Claim, Kill, Lend, LoanLost
 
 _PATIENCE_S = 0.005
-"""Our own tasks have waited for so long: what is lent is wanted back."""
+"""Leases of busy workers are revoked after work has waited here for this long."""
 _IDLE_ASKED_S = 0.01
-"""What others could use is asked of its borrowers at most so often."""
+"""The minimum interval between two revocations of idle workers."""
 _WAIT_S = 1.0
-"""A request that could not be met by then is refused: its node looks around again."""
+"""A request that has waited this long is refused, so that its node considers other nodes again."""
 
 
 Missing = dict[bytes, Counter[bytes]]
-"""How many workers are missing: by the placement group they are of, since what is lent of a bundle
-helps nobody outside of it, and by who could use them: other nodes, or (b"") this one."""
+"""The number of missing workers by placement group and then by the node that needs them (b"" for
+this node). Groups count separately, because a worker in a bundle is of no use outside it."""
 _OURS = b""
 
 
 @define
 class Asked:
-    """A request that waits for a worker."""
+    """Another node's request that waits for a worker."""
 
     borrower: bytes
     number: int
@@ -52,20 +53,23 @@ class Asked:
 
 @define
 class Loan:
-    """A worker of ours that works for another node."""
+    """The lease of a local worker to another node."""
 
     borrower: bytes
     for_actor: bool
     group: bytes
-    """The placement group whose bundle it draws from, b"" for none."""
+    """The placement group whose bundle the worker draws from, or b""."""
     wanted_back: bool = False
     last_words: tuple[bytes, ...] = ()
-    """That an actor has ended itself, as its worker has said it: a home may die before it hears."""
+    """The worker's ACTOR_EXIT messages. They are kept because the owner node may die before it
+    receives them."""
 
     def would_help(self, missing: Missing) -> bool:
-        """Return whether its end is of use to somebody else than who has it."""
-        askers = missing.get(self.group)
-        return not self.for_actor and askers is not None and askers.keys() != {self.borrower}
+        """Return whether ending this lease would help a node other than its holder."""
+        requesters = missing.get(self.group)
+        return (
+            not self.for_actor and requesters is not None and requesters.keys() != {self.borrower}
+        )
 
 
 class _Returned(Protocol):
@@ -73,34 +77,32 @@ class _Returned(Protocol):
 
 
 class Lending:
-    """What this node has lent, and was asked for.
+    """The workers that this node has leased to other nodes, and the requests that still wait.
 
     Args:
-        books: of the node's scheduler.
-        places: where something may run.
-        offering: is told who got a worker, and who got none.
-        pump: hands out what can be handed out now.
-        returned: called with a worker that is back; spent: it is to do nothing else.
+        offers: is notified of each grant and each refusal.
+        schedule: runs a scheduling pass.
+        on_returned: called with each returned worker. If `spent`, the worker must exit.
     """
 
     def __init__(
         self,
-        books: Books,
-        places: Places,
+        state: Books,
+        feasibility: Places,
         *,
         offering: Offering,
         pump: Callable[[], None],
         returned: _Returned,
     ) -> None:
-        self._books = books
-        self._places = places
+        self._books = state
+        self._places = feasibility
         self._offering = offering
         self._pump = pump
         self._returned = returned
         self.lent: dict[bytes, Loan] = {}
-        """By the worker."""
+        """By worker id."""
         self.asked: dict[bytes, Asked] = {}
-        """By the name of the claim that stands for it."""
+        """By the name of the WorkerRequest that represents each one in the scheduler."""
         self._short_since = 0.0
         self._idle_asked_at = 0.0
 
@@ -108,7 +110,7 @@ class Lending:
 
     def borrow(
         self,
-        borrower: bytes,
+        requester: bytes,
         number: int,
         placement: dict[str, int],
         resources: dict[str, int],
@@ -119,153 +121,153 @@ class Lending:
         now: float,
         was_lost: bool = False,
     ) -> None:
-        """BORROW: a worker, now or in a moment, or no.
+        """Handle BORROW: grant a worker, queue the request, or refuse it.
 
-        Raises RemoteProtocolError where the number is that of a request that still waits.
+        Raises RemoteProtocolError if a request with this number is still pending.
         """
-        books = self._books
-        name = borrower + number.to_bytes(8, "big")
+        state = self._books
+        name = requester + number.to_bytes(8, "big")
         if name in self.asked:
-            raise RemoteProtocolError(f"BORROW {number} of {borrower.hex()}, which waits already")
+            raise RemoteProtocolError(f"BORROW {number} of {requester.hex()} is already pending")
         if patient:
             waits = any(
-                asked.borrower == borrower
-                and asked.was_lost == was_lost
-                and not self._fits(asked_name)
-                for asked_name, asked in self.asked.items()
+                pending.borrower == requester
+                and pending.was_lost == was_lost
+                and not self._fits(pending_name)
+                for pending_name, pending in self.asked.items()
             )
-            shortage = books.resources.shortage
-            refused = waits or bool(shortage(placement)) or bool(shortage(resources))
+            infeasible = state.resources.shortage
+            refused = waits or bool(infeasible(placement)) or bool(infeasible(resources))
         else:
-            fits = books.resources.fits(placement) and books.resources.fits(resources)
-            # What is reserved for a placement group is nobody's turn to wait for.
-            waits = not group_of(resources) and books.is_wanted
+            fits = state.resources.fits(placement) and state.resources.fits(resources)
+            # Other waiting work does not compete for the resources of a placement group.
+            waits = not group_of(resources) and state.is_wanted
             refused = waits or not fits
-        refused |= books.is_short and not patient  # Who can go nowhere else waits for its turn.
-        if refused or books.is_stopping or not books.takes_work:
-            books.commands.append(Lend(borrower, number, None))
-            self._offering.refused(borrower, now)
-            self._ask_for_idle({group_of(resources): Counter([borrower])}, now)
+        # A request without an alternative may wait for memory.
+        refused |= state.is_short and not patient
+        if refused or state.is_stopping or not state.takes_work:
+            state.commands.append(Lend(requester, number, None))
+            self._offering.refused(requester, now)
+            self._ask_for_idle({group_of(resources): Counter([requester])}, now)
             return
-        self.asked[name] = Asked(borrower, number, now + _WAIT_S, for_actor, was_lost)
-        claim = Claim(name, placement, resources, env, is_loan=True, was_lost=was_lost)
-        books.claims.append(claim)
+        self.asked[name] = Asked(requester, number, now + _WAIT_S, for_actor, was_lost)
+        request = Claim(name, placement, resources, env, is_loan=True, was_lost=was_lost)
+        state.claims.append(request)
         self._pump()
 
     def _ask_for_idle(self, missing: Missing, now: float) -> None:
-        """Somebody could use at once what lies idle with those who have borrowed it."""
+        """Revoke the leases of idle workers that other work could use at once."""
         if now < self._idle_asked_at + _IDLE_ASKED_S:
             return
         self._idle_asked_at = now
-        for worker, loan in self.lent.items():
-            if not loan.wanted_back and loan.would_help(missing):
-                self._want_back(worker, loan, if_idle=True)
+        for worker, lease in self.lent.items():
+            if not lease.wanted_back and lease.would_help(missing):
+                self._want_back(worker, lease, if_idle=True)
 
     def _fits(self, name: bytes) -> bool:
         return any(
-            claim.actor == name and self._places.claim_fits_here(claim)
-            for claim in self._books.claims
+            request.actor == name and self._places.claim_fits_here(request)
+            for request in self._books.claims
         )
 
-    def lend(self, claim: Claim, worker: bytes, grant: Grant) -> None:
-        """The scheduler has a worker for a request."""
-        asked = self.asked.pop(claim.actor)
+    def lend(self, request: Claim, worker: bytes, grant: Grant) -> None:
+        """Grant the worker that the scheduler has found for a remote request."""
+        pending = self.asked.pop(request.actor)
         self._offering.taken()
-        self.lent[worker] = Loan(asked.borrower, asked.for_actor, group_of(claim.resources))
-        self._books.commands.append(Lend(asked.borrower, asked.number, worker, grant.gpu_ids))
+        self.lent[worker] = Loan(pending.borrower, pending.for_actor, group_of(request.resources))
+        self._books.commands.append(Lend(pending.borrower, pending.number, worker, grant.gpu_ids))
 
     def leave(self, *, leaving: bool) -> None:
-        """This node drains, or stays after all: then what waits may run here again."""
+        """Start or cancel draining. After a cancellation, queued work may run here again."""
         self._books.is_leaving = leaving
         if not leaving:
-            for loan in self.lent.values():
-                loan.wanted_back = False
+            for lease in self.lent.values():
+                lease.wanted_back = False
             self._pump()
 
     def recall_all(self) -> None:
-        """Ask for all that is lent; an actor comes back by starting again elsewhere."""
-        for worker, loan in self.lent.items():
-            if not loan.wanted_back:
-                self._want_back(worker, loan, if_idle=False)
+        """Revoke all leases. An actor gives up its worker by restarting on another node."""
+        for worker, lease in self.lent.items():
+            if not lease.wanted_back:
+                self._want_back(worker, lease, if_idle=False)
 
-    def _want_back(self, worker: bytes, loan: Loan, *, if_idle: bool) -> None:
-        """Ask the borrower for a worker of ours; if_idle: only where it has nothing to do now."""
-        loan.wanted_back |= not if_idle
-        self._books.commands.send(loan.borrower, WANTED_BACK, worker, if_idle)
+    def _want_back(self, worker: bytes, lease: Loan, *, if_idle: bool) -> None:
+        """Ask the requester to return a worker. With `if_idle`, a busy worker may stay."""
+        lease.wanted_back |= not if_idle
+        self._books.commands.send(lease.borrower, WANTED_BACK, worker, if_idle)
 
     def runs_tasks(self, worker: bytes) -> bool:
-        """Return whether a worker of ours is lent for tasks."""
-        loan = self.lent.get(worker)
-        return loan is not None and not loan.for_actor
+        """Return whether a local worker is leased to another node for tasks."""
+        lease = self.lent.get(worker)
+        return lease is not None and not lease.for_actor
 
-    # -- the end of a loan -----------------------------------------------------------------------
+    # -- ending a lease --------------------------------------------------------------------------
 
-    def is_lent_to(self, borrower: bytes, worker: bytes) -> bool:
-        """Return whether this node is who this worker works for."""
-        loan = self.lent.get(worker)
-        return loan is not None and loan.borrower == borrower
+    def is_lent_to(self, requester: bytes, worker: bytes) -> bool:
+        lease = self.lent.get(worker)
+        return lease is not None and lease.borrower == requester
 
-    def given_back(self, borrower: bytes, worker: bytes, *, spent: bool) -> None:
-        """GIVE_BACK: it has nothing to do; spent: and is to do nothing else."""
-        if self.is_lent_to(borrower, worker):
+    def given_back(self, requester: bytes, worker: bytes, *, spent: bool) -> None:
+        """Handle GIVE_BACK. If `spent`, the worker must exit instead of rejoining the pool."""
+        if self.is_lent_to(requester, worker):
             del self.lent[worker]
             self._returned(worker, spent=spent)
 
-    def end(self, borrower: bytes, worker: bytes) -> None:
-        """END_WORKER: its borrower wants it dead. The loan ends with the worker."""
-        if self.is_lent_to(borrower, worker):
-            self._kill(worker, "the node that had borrowed it ended it")
+    def end(self, requester: bytes, worker: bytes) -> None:
+        """Handle END_WORKER: kill a worker for its requester. The lease ends when the worker dies."""
+        if self.is_lent_to(requester, worker):
+            self._kill(worker, "the node that had leased it ended it")
 
     def node_lost(self, node: bytes, *, keeps_actors: bool = False) -> list[bytes]:
-        """Nobody knows what the workers of a dead borrower are in the middle of: they end.
+        """Kill the workers leased to a lost node, because their tasks are in an unknown state.
 
-        Returns (keeps_actors) those that stay, because another node may take on their actors.
+        With `keeps_actors`, actor workers stay alive for a successor and are returned.
         """
-        kept: list[bytes] = []
-        for worker, loan in list(self.lent.items()):
-            if loan.borrower != node:
+        actor_workers: list[bytes] = []
+        for worker, lease in list(self.lent.items()):
+            if lease.borrower != node:
                 continue
-            if keeps_actors and loan.for_actor:
-                kept.append(worker)
+            if keeps_actors and lease.for_actor:
+                actor_workers.append(worker)
             else:
-                self.abandon(worker, "the node that had borrowed it is gone")
-        for name, asked in list(self.asked.items()):
-            if asked.borrower == node:
+                self.abandon(worker, "the node that had leased it is gone")
+        for name, pending in list(self.asked.items()):
+            if pending.borrower == node:
                 del self.asked[name]
                 self._books.withdraw(name)
-        return kept
+        return actor_workers
 
     def abandon(self, worker: bytes, reason: str) -> None:
-        """End a worker whose borrower is gone."""
+        """Kill a worker whose requester is gone."""
         if self.lent.pop(worker, None) is not None:
             self._kill(worker, reason)
 
     def _kill(self, worker: bytes, reason: str) -> None:
-        state = self._books.workers.get(worker)
-        if state is not None:
-            state.blameless = state.retiring = True
+        worker_state = self._books.workers.get(worker)
+        if worker_state is not None:
+            worker_state.blameless = worker_state.retiring = True
             self._books.commands.append(Kill(worker, reason))
 
     def worker_died(self, worker: bytes, reason: str, *, lacks_memory: bool = False) -> None:
-        """A worker of ours has died: who has borrowed it is told."""
-        loan = self.lent.pop(worker, None)
-        if loan is not None:
-            self._books.commands.append(LoanLost(loan.borrower, worker, reason, lacks_memory))
+        """Notify the requester if the dead worker was leased to another node."""
+        lease = self.lent.pop(worker, None)
+        if lease is not None:
+            self._books.commands.append(LoanLost(lease.borrower, worker, reason, lacks_memory))
 
-    # -- time ------------------------------------------------------------------------------------
+    # -- timeouts --------------------------------------------------------------------------------
 
     @property
     def needs_tick(self) -> bool:
-        """Whether somebody waits."""
+        """Whether any remote request waits, or local tasks wait while workers are leased out."""
         return bool(self.asked) or bool(self.lent and self._books.queues.task_count)
 
     def tick(self, now: float) -> None:
-        """Refuse what has waited for too long; ask for what our own work waits for."""
-        for name, asked in list(self.asked.items()):
-            if now > asked.until:
+        """Refuse expired requests, and revoke leases that waiting work needs."""
+        for name, pending in list(self.asked.items()):
+            if now > pending.until:
                 del self.asked[name]
                 self._books.withdraw(name)
-                self._books.commands.append(Lend(asked.borrower, asked.number, None))
+                self._books.commands.append(Lend(pending.borrower, pending.number, None))
         missing = self._missing() if self.lent else None
         if not missing:
             self._short_since = now
@@ -275,39 +277,39 @@ class Lending:
             self._recall(missing)
 
     def _missing(self) -> Missing:
-        """Return what our own work, and who waits here, could use at once."""
-        books = self._books
+        """Count the workers that local work and pending requests could use at once."""
+        state = self._books
         missing: Missing = {}
-        for claim in books.claims:
-            if not self._places.claim_fits_here(claim):
-                asker = self.asked[claim.actor].borrower if claim.is_loan else _OURS
-                missing.setdefault(group_of(claim.resources), Counter())[asker] += 1
-        for shape in books.queues.shapes_waiting():
-            may = self._places.may_run_here(shape.where, shape.amounts)
-            if may and not books.resources.fits(shape.amounts):
-                count = books.queues.counts[shape]
-                missing.setdefault(shape.where.group, Counter())[_OURS] += count
+        for request in state.claims:
+            if not self._places.claim_fits_here(request):
+                requester = self.asked[request.actor].borrower if request.is_loan else _OURS
+                missing.setdefault(group_of(request.resources), Counter())[requester] += 1
+        for key in state.queues.shapes_waiting():
+            may_run_here = self._places.may_run_here(key.where, key.amounts)
+            if may_run_here and not state.resources.fits(key.amounts):
+                count = state.queues.counts[key]
+                missing.setdefault(key.where.group, Counter())[_OURS] += count
         return missing
 
     def _recall(self, missing: Missing) -> None:
-        left = {group: askers.total() for group, askers in missing.items()}
-        for loan in self.lent.values():
-            if loan.wanted_back and loan.group in left:
-                left[loan.group] -= 1
-        for worker, loan in self.lent.items():
-            wanted = not loan.wanted_back and loan.would_help(missing)
-            if wanted and left[loan.group] > 0:
-                left[loan.group] -= 1
-                self._want_back(worker, loan, if_idle=False)
+        still_missing = {group: requesters.total() for group, requesters in missing.items()}
+        for lease in self.lent.values():
+            if lease.wanted_back and lease.group in still_missing:
+                still_missing[lease.group] -= 1
+        for worker, lease in self.lent.items():
+            is_useful = not lease.wanted_back and lease.would_help(missing)
+            if is_useful and still_missing[lease.group] > 0:
+                still_missing[lease.group] -= 1
+                self._want_back(worker, lease, if_idle=False)
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is broken."""
         workers = self._books.workers
         for worker in self.lent:
-            state = workers[worker]
-            assert state.state == RUNNING
-            assert state.grant is not None, "lent without resources"
-            assert not state.pooled, "lent, and in the pool"
-            assert not state.outstanding, "a task of ours at a worker that is lent"
-        waiting = {claim.actor for claim in self._books.claims if claim.is_loan}
-        assert waiting == set(self.asked), "a request that nobody waits for, or the other way"
+            worker_state = workers[worker]
+            assert worker_state.state == RUNNING
+            assert worker_state.grant is not None, "a granted worker has no resources"
+            assert not worker_state.pooled, "a granted worker is in the pool"
+            assert not worker_state.outstanding, "a granted worker has a local task"
+        waiting = {request.actor for request in self._books.claims if request.is_loan}
+        assert waiting == set(self.asked), "the pending requests differ from the scheduler's"

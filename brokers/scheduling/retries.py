@@ -1,9 +1,13 @@
-"""What becomes of the tasks that a dead worker had been given.
+"""Retries or fails the tasks that a dead worker had been given.
 
-What    The one that ran is blamed: it has one retry less and runs alone, or fails. Those behind it
-        had not begun, and run elsewhere. Of tasks that must not run twice the worker has noted
-        which had begun, and what came of those whose results had not left yet.
-Never   guesses about a task with max_retries=0: one that may have begun does not run again.
+The first unfinished task is blamed for the crash: it loses one retry, or fails if it has none left.
+That task and the rest of its range then run one at a time, so a task that kills its worker cannot
+take other tasks with it. Later ranges had not started and are simply requeued.
+
+Tasks with max_retries=0 run at most once. Dispatching them one at a time would make them twenty
+times slower, so the worker keeps a log in shared memory instead (zray/store/at_most_once.py). The
+log says which tasks have started, and holds the outcomes that were not sent yet. A task that may
+have started is never retried.
 """
 
 from __future__ import annotations
@@ -21,16 +25,14 @@ if TYPE_CHECKING:
     from zray.protocol.at_most_once import NotedTasks
 
 CRASHES_BEFORE_START_MAX = 5
-"""A task without retries fails once so many workers have died before they could begin it."""
+"""A task with max_retries=0 fails once this many workers have died before they could start it."""
 
 
 class Crashes:
-    """What follows for the tasks of dead workers.
+    """The retry policy for the tasks of dead workers.
 
     Args:
-        commands: of the scheduler.
-        groups: which placement groups there are.
-        queue: called with a range that runs again, ahead of the others.
+        queue: puts a range at the front of its queue.
     """
 
     def __init__(
@@ -48,57 +50,61 @@ class Crashes:
         reason: str,
         noted: NotedTasks | None,
     ) -> None:
-        """Queue again what a dead worker had, or end it where its retries are used up.
+        """Requeue a dead worker's tasks, or fail those that have no retries left.
 
         Args:
-            worker: the dead one.
-            outstanding: what it had, in its order.
-            reason: of its death.
-            noted: what it had noted; None: it took no notes, or they can't be read.
+            outstanding: the worker's unfinished ranges, in dispatch order.
+            reason: the cause of the death.
+            task_log: the worker's at-most-once log, or None if it has none or it is unreadable.
         """
         culprit = None
-        lacks_memory = bool(worker.ended_for)
+        out_of_memory = bool(worker.ended_for)
         if noted is not None:
             for client, first, item, outcomes in noted.outcomes:
-                # Of one task, in the form that holds for any outcome.
+                # Send the result of one task, in the general form that fits any outcome.
                 self._commands.send(client, RESULTS, first, item, 1, True, 0, payloads=(outcomes,))
             outstanding, culprit = _not_begun(outstanding, noted)
         outstanding = [work for work in outstanding if not isinstance(work, Withdrawn)]
         if noted is None and worker.takes_notes:
             for work in [work for work in outstanding if work.task_class.runs_once]:
                 outstanding.remove(work)
-                self._fail(work, range(work.low, work.high), reason, lacks_memory)
+                self._fail(work, range(work.low, work.high), reason, out_of_memory)
         if culprit is not None:
             if self._has_lost_its_group(culprit):
-                self._queue(culprit)  # It is refused there, and told why.
+                # Queueing fails the task with the reason for the group's removal.
+                self._queue(culprit)
             else:
-                self._fail(culprit, [culprit.low], reason, lacks_memory)
+                self._fail(culprit, [culprit.low], reason, out_of_memory)
         for position, work in reversed(list(enumerate(outstanding))):
             is_blamed = position == 0 and culprit is None and not worker.blameless
             runs_once = work.task_class.runs_once
             if noted is not None and runs_once:
-                # An error between two tasks may kill every worker that is given this range.
-                work.crashes += is_blamed and not lacks_memory
+                # Count the crashes: an error between two tasks could kill every worker that gets
+                # this range.
+                work.crashes += is_blamed and not out_of_memory
                 if work.crashes < CRASHES_BEFORE_START_MAX:
                     self._queue(work)
                 else:
-                    self._fail(work, range(work.low, work.high), reason, lacks_memory)
-            elif is_blamed and lacks_memory and not runs_once and work.shape.care != ALONE:
+                    self._fail(work, range(work.low, work.high), reason, out_of_memory)
+            elif is_blamed and out_of_memory and not runs_once and work.shape.care != ALONE:
                 self._run_alone(work)
             else:
-                self._again(work, is_blamed=is_blamed, reason=reason, lacks_memory=lacks_memory)
+                self._again(work, is_blamed=is_blamed, reason=reason, lacks_memory=out_of_memory)
 
     def _run_alone(self, work: Range) -> None:
-        """The first task was stopped for want of memory, which it shared: it has no retry less."""
+        """Retry the first task in isolation after an OOM kill.
+
+        This costs no retry, because the task shared the memory with others.
+        """
         if work.low + 1 < work.high:
             self._queue(work.tail(work.low + 1))
-        again = work.head(work.low + 1)
-        again.alone = True
-        again.shape = again.shape.alone()
-        self._queue(again)
+        retry = work.head(work.low + 1)
+        retry.alone = True
+        retry.shape = retry.shape.alone()
+        self._queue(retry)
 
     def _again(self, work: Range, *, is_blamed: bool, reason: str, lacks_memory: bool) -> None:
-        """The first unfinished task was running when its worker died; the others had not begun."""
+        """Requeue a range. If it is blamed, its first task was running and loses a retry."""
         if not is_blamed or self._has_lost_its_group(work):
             self._queue(work.tail(work.low))
             return
@@ -109,58 +115,65 @@ class Crashes:
         if work.retries == 0:
             self._fail(work, [work.low], reason, lacks_memory)
             return
-        again = work.head(work.low + 1)
-        again.alone = True
-        again.retries -= 1 if again.retries > 0 else 0
-        again.shape = again.shape.lost()
-        self._queue(again)
+        retry = work.head(work.low + 1)
+        retry.alone = True
+        retry.retries -= 1 if retry.retries > 0 else 0
+        retry.shape = retry.shape.lost()
+        self._queue(retry)
 
     def _has_lost_its_group(self, work: Range) -> bool:
-        """Whether its worker was ended because its placement group was removed."""
+        """Return whether the worker was killed because its placement group was removed."""
         return bool(self._groups.gone_of(work.shape.where.group))
 
-    def _fail(self, work: Range, items: list[int] | range, reason: str, lacks_memory: bool) -> None:
-        for name, its in work.by_name(items):
-            fail = Fail(work.task_class.client, work.first, list(its), name, reason)
+    def _fail(
+        self, work: Range, items: list[int] | range, reason: str, out_of_memory: bool
+    ) -> None:
+        for name, named_items in work.by_name(items):
+            fail = Fail(work.task_class.client, work.first, list(named_items), name, reason)
             fail.is_again = work.is_again
-            fail.lacks_memory = lacks_memory
+            fail.lacks_memory = out_of_memory
             self._commands.append(fail)
 
 
-def _not_begun(outstanding: list[Range], noted: NotedTasks) -> tuple[list[Range], Range | None]:
-    """Return what is left without the tasks that ran once, and the one of them that ran."""
+def _not_begun(outstanding: list[Range], task_log: NotedTasks) -> tuple[list[Range], Range | None]:
+    """Remove the at-most-once tasks that had started.
+
+    Returns the remaining ranges, and the at-most-once task that was running, if any.
+    """
     latest = max(
-        (position for position, work in enumerate(outstanding) if _is_latest(work, noted)),
+        (position for position, work in enumerate(outstanding) if _is_latest(work, task_log)),
         default=-1,
     )
     ended: dict[tuple[bytes, int], set[int]] = {}
-    for client, first, item, _outcomes in noted.outcomes:
+    for client, first, item, _outcomes in task_log.outcomes:
         ended.setdefault((client, first), set()).add(item)
-    left: list[Range] = []
+    remaining: list[Range] = []
     culprit = None
     for position, work in enumerate(outstanding):
         if not work.task_class.runs_once or isinstance(work, Withdrawn):
-            left.append(work)
+            remaining.append(work)
             continue
-        begun = work.low
+        started = work.low
         if position < latest:
-            begun = work.high  # It came before the range that was worked on.
+            started = work.high  # The worker had finished this range.
         elif position == latest:
-            begun = noted.begun
-            if noted.is_running:
-                culprit = work.tail(begun - 1).head(begun)
-        if begun < work.high:
-            over = ended.get((work.task_class.client, work.first), set())
-            rest = work.tail(begun)
-            if begun > work.low:
+            started = task_log.begun
+            if task_log.is_running:
+                culprit = work.tail(started - 1).head(started)
+        if started < work.high:
+            finished = ended.get((work.task_class.client, work.first), set())
+            rest = work.tail(started)
+            if started > work.low:
                 rest.crashes = 0
-            left += rest.without(sorted(item for item in over if begun <= item < work.high))
-    return left, culprit
+            remaining += rest.without(
+                sorted(item for item in finished if started <= item < work.high)
+            )
+    return remaining, culprit
 
 
-def _is_latest(work: Range, noted: NotedTasks) -> bool:
-    """Whether the worker may have come to this range at last, and to none behind it."""
-    if work.first != noted.first or work.task_class.client != noted.client:
+def _is_latest(work: Range, task_log: NotedTasks) -> bool:
+    """Return whether this may be the last range that the worker had reached."""
+    if work.first != task_log.first or work.task_class.client != task_log.client:
         return False
-    # Where none ran, the end of a range and the beginning of the next one are the same.
-    return work.low + noted.is_running <= noted.begun <= work.high
+    # Between two tasks, the end of one range cannot be told from the start of the next.
+    return work.low + task_log.is_running <= task_log.begun <= work.high

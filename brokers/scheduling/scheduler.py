@@ -1,12 +1,40 @@
-"""The local scheduler: which worker runs what, and when.
+"""The local scheduler: decides which worker runs each task, and when.
 
-What    Ranges of submitted batches wait in one queue per shape (resources + environment). Workers
-        take as much as keeps them busy for a few milliseconds by the function's estimate; what a
-        worker has not begun can be taken back, so nothing waits behind a long task while another
-        worker is idle. A worker that waits in get lends its CPU out. A caller that works
-        synchronously leases an idle worker.
-Never   opens a socket or reads a clock: time comes as an argument, commands go to ``commands``.
-Spec    OSDI'18, section 4.2.2 (bottom-up scheduling); docs/explanation/architecture.md.
+Scheduling is bottom-up, as in section 4.2.2 of the Ray paper (OSDI 2018). A client always submits
+to its own node, and that node runs the task unless it is overloaded or the task cannot run there.
+There is no central scheduler. A task reaches the scheduler only after its client has resolved its
+dependencies, so everything queued here is runnable.
+
+A submitted batch is queued as one Range, in the queue of its SchedulingKey (resources, environment
+and placement constraints). After every event, schedule() makes one pass:
+
+1. It serves worker requests, by which actors and other nodes get whole workers
+   (worker_requests.py).
+2. It visits the queues round robin and splits a range off for an idle worker, or else for the least
+   busy worker of the same key. Tasks are pipelined: a worker gets about 5 ms of work, by the
+   measured duration of the function. Very short tasks stay together, because waking a second worker
+   costs more than it saves.
+3. If resources are free but no worker is idle, it forks workers.
+
+Five mechanisms correct these decisions:
+
+- A worker that blocks in get() releases its CPUs to other tasks (admission.py).
+- Work stealing takes unstarted tasks away from a stuck worker, so no task waits behind a long one
+  while another worker is idle (work_stealing.py).
+- Spillback leases a worker from another node for work that has waited 5 ms or cannot run here. The
+  scheduler then treats that worker as its own (spillback.py, remote_grants.py).
+- A worker lease lets a client send short tasks directly to a worker. Waiting clients and the queues
+  take turns (worker_leases.py).
+- Speculative execution starts a second attempt of a straggler, if its function allows that
+  (speculation.py).
+
+A local worker holds a resource grant exactly while it is RUNNING or LEASED. The scheduler tracks
+every dispatched range in its worker's `outstanding` list until the worker reports it finished. If
+the worker or its node dies, those ranges are retried (retries.py). If a client dies, its queued
+tasks are dropped and the workers that run its tasks are killed.
+
+The scheduler is a pure state machine. It receives the time as an argument and appends its decisions
+to ``commands``, which brokers/handlers/commands.py carries out.
 """
 
 from __future__ import annotations
@@ -67,7 +95,7 @@ _JOB_ENDED = "its job has ended"
 
 
 class Scheduler:
-    """All tasks and workers of one node."""
+    """The tasks and workers of one node."""
 
     def __init__(
         self,
@@ -79,52 +107,53 @@ class Scheduler:
         runs_work: bool = True,
     ) -> None:
         self.pool_size = pool_size
-        self.books = books = Books(resources, runs_work=runs_work)
-        # The same objects as in the books: each task would pay for the way there.
+        self.books = state = Books(resources, runs_work=runs_work)
+        # Aliases of the shared state, which save an attribute lookup for each task.
         self.resources = resources
-        self.commands = books.commands
-        self.classes = books.classes
-        self.queues = books.queues
-        self.claims = books.claims
-        self.workers = books.workers
-        self.idle = books.idle
-        self.running = books.running
-        self.forking = books.forking
-        self.ended_jobs = books.ended_jobs
-        self.places = Places(books, node, labels or {})
+        self.commands = state.commands
+        self.classes = state.classes
+        self.queues = state.queues
+        self.claims = state.claims
+        self.workers = state.workers
+        self.idle = state.idle
+        self.running = state.running
+        self.forking = state.forking
+        self.ended_jobs = state.ended_jobs
+        self.places = Places(state, node, labels or {})
         groups = GroupStates()
-        self.leases = WorkerLeases(books)
-        self.offering = Offering(books, self.places.table)
+        self.leases = WorkerLeases(state)
+        self.offering = Offering(state, self.places.table)
         self.lending = Lending(
-            books, self.places, offering=self.offering, pump=self.pump, returned=self._returned
+            state, self.places, offering=self.offering, pump=self.pump, returned=self._returned
         )
-        self._actor_claims = Claims(books, self.places, lending=self.lending, fork=self._fork)
-        self.rebalancing = Rebalancing(books, self.places)
+        self._actor_claims = Claims(state, self.places, lending=self.lending, fork=self._fork)
+        self.rebalancing = Rebalancing(state, self.places)
         self.stragglers = Stragglers(
-            books,
+            state,
             self.places,
             rebalancing=self.rebalancing,
             pool_size=pool_size,
             queue=self.queue,
         )
-        self.fitting = Fitting(books, self.places)
+        self.fitting = Fitting(state, self.places)
         self.shortage = Shortage(
-            books, self.places, self.fitting.uses, is_lent=self.lending.runs_tasks
+            state, self.places, self.fitting.uses, is_lent=self.lending.runs_tasks
         )
         self.times, self.resting = self.stragglers.times, self.stragglers.resting
         self.borrowing = Borrowing(
-            books, self.places, groups, rebalancing=self.rebalancing, pump=self.pump
+            state, self.places, groups, rebalancing=self.rebalancing, pump=self.pump
         )
         self.leaving = Leaving(resources)
         self.crashes = Crashes(self.commands, groups, partial(self.queue, front=True))
         self.failed_starts = 0
-        """Workers in a row that died before they were ready; the next one waits longer."""
+        """The number of consecutive workers that died during startup. It sets the backoff for
+        forks."""
         self.fork_again_at = 0.0
 
     # -- clients ---------------------------------------------------------------------------------
 
     def declare(self, client: bytes, number: int, spec: Sequence[Any]) -> None:
-        """DECLARE_CLASS: remember a client's function and options."""
+        """Handle DECLARE_CLASS: register a client's function with its options."""
         task_class = self.classes[(client, number)] = TaskClass(client, number, spec)
         self.fitting.declared(task_class)
         if task_class.speculates:
@@ -139,14 +168,14 @@ class Scheduler:
         *,
         record: int = -1,
     ) -> None:
-        """SUBMIT: queue batches, then hand out what fits.
+        """Handle SUBMIT: queue batches and run a scheduling pass.
 
         Args:
-            client: who submits them.
-            rows: as the message has them.
-            payloads: one for each row.
-            inputs: where the large arguments of some rows are.
-            record: where the first row is in the lineage of its job; the others follow it.
+            rows: the batch descriptions from the message.
+            payloads: the arguments of each batch.
+            inputs: the location of large arguments, by row index.
+            record: the position of the first row in its job's lineage log. The other rows follow
+                it.
         """
         submitter = self.workers.get(client)
         nested = submitter is not None and submitter.state == RUNNING and submitter.pooled
@@ -164,7 +193,7 @@ class Scheduler:
         self.pump()
 
     def run_again(self, work: Range) -> None:
-        """Queue tasks whose objects were lost, whether or not their submitter lives."""
+        """Queue tasks for lineage reconstruction. Their original submitter may be dead."""
         work.shape = work.shape.lost()
         self._deal(work)
         self.pump()
@@ -175,7 +204,7 @@ class Scheduler:
             self.queue(part)
 
     def queue(self, work: Range, *, front: bool = False) -> None:
-        """Have a range wait for its turn, or refuse it where no node may ever run it."""
+        """Queue a range, or fail it if no node can ever run it."""
         if work.shape.where is not ANYWHERE:
             reason = self.borrowing.why_nowhere(work.shape.where, work.shape.amounts)
             if reason:
@@ -186,10 +215,12 @@ class Scheduler:
             self.commands.append(Cancelled(work, cancelled))
 
     def client_died(self, client: bytes, *, is_done: bool = False) -> None:
-        """Drop what a dead process had submitted; end the workers that still run it.
+        """Drop a dead client's tasks, and kill the workers that still run them.
 
-        What runs again for lost objects goes on, but for a driver's: its job is over. Where all
-        of a worker's is_done, reports of it may be on their way, and who sends them does others'.
+        Lineage reconstruction continues unless the client was a driver, whose job ends with it.
+        With `is_done`, a worker client had received all its results. No worker is killed then: the
+        FINISHED reports may only be in transit, and their senders may be running other clients'
+        tasks.
         """
         is_driver = is_guest(client)
         self.queues.forget_cancels(client)
@@ -201,18 +232,17 @@ class Scheduler:
             lessee=client,
             runs=is_driver or not is_done,
         )
-        for key in [key for key in self.classes if key[0] == client]:
-            del self.classes[key]
+        for class_key in [class_key for class_key in self.classes if class_key[0] == client]:
+            del self.classes[class_key]
         self.pump()
 
     # -- workers ---------------------------------------------------------------------------------
 
     def start_pool(self) -> None:
-        """Fork the first workers."""
         self._fork((), self.pool_size)
 
     def stop_forking(self) -> None:
-        """The node ends: no worker is replaced any more."""
+        """Stop replacing workers, because the node is shutting down."""
         self.books.is_stopping = True
         self.fork_again_at = float("inf")
 
@@ -228,12 +258,12 @@ class Scheduler:
     def worker_forked(
         self, process: bytes, env: tuple[tuple[str, str], ...], *, takes_notes: bool = False
     ) -> None:
-        """A worker process exists and is starting."""
+        """Register a worker process that is starting."""
         self.workers[process] = worker = WorkerState(process, env)
         worker.takes_notes = takes_notes
 
     def worker_ready(self, process: bytes) -> None:
-        """HELLO: a worker takes work from here on."""
+        """Handle a worker's HELLO: the worker can take work from now on."""
         worker = self.workers[process]
         if worker.state == STARTING:
             if self.failed_starts:
@@ -243,12 +273,12 @@ class Scheduler:
             self.pump()
 
     def worker_died(
-        self, process: bytes, reason: str, noted: NotedTasks | None = None
+        self, process: bytes, reason: str, task_log: NotedTasks | None = None
     ) -> WorkerState | None:
-        """A worker is gone: what it had runs again, or fails where retries are used up.
+        """Remove a dead worker, and retry or fail its tasks.
 
         Args:
-            noted: what it had noted of tasks that must not run twice.
+            task_log: the worker's log of at-most-once tasks.
         """
         worker = self.workers.pop(process, None)
         if worker is None:
@@ -271,43 +301,47 @@ class Scheduler:
             worker.grant = None
         self.stragglers.worker_died(worker)
         outstanding, worker.outstanding = list(worker.outstanding), deque()
-        self.crashes.settle(worker, outstanding, reason=reason, noted=noted)
+        self.crashes.settle(worker, outstanding, reason=reason, noted=task_log)
         self._keep_pool()
         self.pump()
         return worker
 
     def evict(self, grants: Collection[int], reason: str) -> list[bytes]:
-        """End the workers that hold these grants; returns to whom of other nodes they are lent."""
-        borrowers = []
+        """Kill the workers that hold these grants. Return the nodes that had leased any of them."""
+        requesters = []
         for process, worker in self.workers.items():
             if worker.grant is None or worker.grant.number not in grants or worker.blameless:
                 continue
             worker.blameless = worker.retiring = True
             self.commands.append(Kill(process, reason))
-            loan = self.lending.lent.get(process)
-            if loan is not None:
-                borrowers.append(loan.borrower)
-        return borrowers
+            lease = self.lending.lent.get(process)
+            if lease is not None:
+                requesters.append(lease.borrower)
+        return requesters
 
     def _keep_pool(self) -> None:
         have = sum(worker.pooled and worker.lender is None for worker in self.workers.values())
         self._fork((), self.pool_size - have - self.forking.get((), 0))
 
     def retire(self, now: float, idle_s: float) -> None:
-        """End workers that have been idle for long beyond the pool's size."""
+        """Do the periodic upkeep: retry blocked work, and end surplus workers that are idle for
+        `idle_s`.
+        """
         self.books.now = now
         self.resting.wake()
         self.fitting.look_again()
         if self.failed_starts and now >= self.fork_again_at:
             self._keep_pool()
             self.pump()
-        is_free = self.places.room.look()
-        late = self.leaving.release_late(now) or self.queues.lost_waits or self.fitting.tries
-        if is_free or late or any(claim.was_lost for claim in self.claims):
-            self.pump()  # Who holds what they need may have waited for long enough.
+        released_cpus = self.places.room.look()
+        should_retry = (
+            self.leaving.release_late(now) or self.queues.lost_waits or self.fitting.tries
+        )
+        if released_cpus or should_retry or any(request.was_lost for request in self.claims):
+            self.pump()  # The blocked tasks that hold the resources may have timed out by now.
         spare = sum(len(pool) for env, pool in self.idle.items() if is_plain(env)) - self.pool_size
-        if self.ended_jobs:  # The last workers of an ended job go by and by.
-            self.books.drop_shapes(lambda shape: ends_with(shape.env) in self.ended_jobs)
+        if self.ended_jobs:  # Forget an ended job once its last worker is gone.
+            self.books.drop_shapes(lambda key: ends_with(key.env) in self.ended_jobs)
             used = {worker.env for worker in self.workers.values()}
             self.ended_jobs.intersection_update([*map(job_of, used), *map(ends_with, used)])
         for env, pool in list(self.idle.items()):
@@ -324,109 +358,112 @@ class Scheduler:
         self.commands.tell(worker.process, messages.EXIT, reason)
 
     def job_ended(self, job: str) -> None:
-        """End the idle workers of a driver or other owner: nobody else may use their imports."""
+        """End the idle workers of a driver or other owner. No other job may see their imports."""
         self.ended_jobs.add(job)
         self.resting.wake(job)
         self.books.end(lambda work: work.is_again and ends_with(work.shape.env) == job)
         for worker in self.workers.values():
             if worker.state == IDLE and worker.blameless and ends_with(worker.env) == job:
-                # It was to end when what it has submitted is done, and that is over.
+                # The worker was waiting to exit until the tasks that it submitted had finished.
                 self.commands.tell(worker.process, messages.EXIT, _JOB_ENDED)
         for env in [env for env in self.idle if ends_with(env) == job]:
             pool = self.idle.pop(env)
             while pool:
                 self._end_idle(pool, _JOB_ENDED)
         self.borrowing.job_ended(job)
-        self.books.drop_shapes(lambda shape: ends_with(shape.env) == job)
+        self.books.drop_shapes(lambda key: ends_with(key.env) == job)
 
-    # -- claims of the dispatcher ----------------------------------------------------------------
+    # -- worker requests of the actor manager ----------------------------------------------------
 
-    def claim(self, claim: Claim) -> None:
-        """An actor needs a worker of its own and its resources."""
-        if claim.where is not ANYWHERE:
-            claim.where = self.borrowing.in_turn(claim.where, claim.placement)
-            reason = self.borrowing.why_nowhere(claim.where, claim.placement)
+    def claim(self, request: Claim) -> None:
+        """Queue an actor's request for a worker and resources, or refuse it if it is infeasible."""
+        if request.where is not ANYWHERE:
+            request.where = self.borrowing.in_turn(request.where, request.placement)
+            reason = self.borrowing.why_nowhere(request.where, request.placement)
             if reason:
-                self.borrowing.refuse_claim(claim, reason)
+                self.borrowing.refuse_claim(request, reason)
                 return
-            if claim.where.group in self.queues.parked:
-                self.books.parked_claims[claim.actor] = claim
+            if request.where.group in self.queues.parked:
+                self.books.parked_claims[request.actor] = request
                 return
-        self._actor_claims.add(claim)
+        self._actor_claims.add(request)
 
     def group_pending(self, group: bytes) -> None:
         """Park the tasks and actors that name this placement group, until group_settled()."""
         self.queues.parked.setdefault(group, [])
 
     def group_settled(self, group: bytes, actors: Iterable[bytes]) -> None:
-        """A placement group is ready or gone: queue or refuse its tasks, and these actors of it."""
+        """Queue or fail the parked tasks and these actors of a group that is now ready or removed."""
         parked = self.queues.parked.pop(group, None)
         if parked is None:
             return
-        claims = [self.books.parked_claims.pop(actor, None) for actor in actors]
+        requests = [self.books.parked_claims.pop(actor, None) for actor in actors]
         for work in parked:
             self.queue(work)
-        for claim in filter(None, claims):
-            self.claim(claim)
+        for request in filter(None, requests):
+            self.claim(request)
         self.pump()
 
     def withdraw(self, actor: bytes) -> bool:
-        """Take back a claim that was not served; returns whether there was one."""
+        """Cancel an actor's pending worker request. Return whether there was one."""
         return self.books.withdraw(actor)
 
-    # -- handing out -----------------------------------------------------------------------------
+    # -- dispatch --------------------------------------------------------------------------------
 
     def pump(self) -> None:
-        """Hand out all that can be handed out now."""
+        """Run a scheduling pass: dispatch everything that can be dispatched now."""
         if self.claims:
             self._actor_claims.serve()
             if self.claims and not self.places.claim_fits_here(self.claims[0]):
-                self.leases.recall()  # A busy lease holder would keep the resources for ever.
+                self.leases.recall()  # A busy lessee would otherwise keep the resources forever.
             self._keep_pool()
         if self.leases.goes_first:
             self.leases.serve()
         is_full = False
-        for shape in self.queues.shapes_waiting():
-            if is_full and CPU in shape.amounts:
-                continue  # There may be thousands: tasks that each name their memory, say.
-            queue = self.queues.by_shape[shape]
+        for key in self.queues.shapes_waiting():
+            if is_full and CPU in key.amounts:
+                # There may be thousands of keys, for example if each task has its own memory
+                # amount.
+                continue
+            queue = self.queues.by_shape[key]
             served = False
             while queue:
                 if queue[0].nested:
-                    self.queues.let_others(shape)
-                worker = self._place(shape)
+                    self.queues.let_others(key)
+                worker = self._place(key)
                 if worker is None:
-                    self._make_room(shape)
-                    is_full = is_full or self.places.stops_others(shape)
+                    self._make_room(key)
+                    is_full = is_full or self.places.stops_others(key)
                     break
-                self._hand(worker, shape, queue)
+                self._hand(worker, key, queue)
                 served = self.leases.goes_first = True
             if served and queue:
-                self.queues.rotate(shape)
+                self.queues.rotate(key)
         self.leases.serve()
 
-    def _place(self, shape: Shape) -> WorkerState | None:
-        """Return the worker that should get the next range: an idle one, else the least busy."""
-        worker = self.books.take_idle(shape.env) if self.places.fits_here(shape) else None
+    def _place(self, key: Shape) -> WorkerState | None:
+        """Return the worker for the next range: an idle worker, or else the least busy one."""
+        worker = self.books.take_idle(key.env) if self.places.fits_here(key) else None
         if worker is not None:
-            worker.grant = self.resources.acquire(shape.amounts)
+            worker.grant = self.resources.acquire(key.amounts)
             if worker.grant is None:
-                worker.grant = self.places.room.take(shape.amounts, was_lost=shape.was_lost)
+                worker.grant = self.places.room.take(key.amounts, was_lost=key.was_lost)
             worker.state = RUNNING
-            worker.shape = shape
+            worker.shape = key
             worker.backlog_us = 0.0
             self.queues.begun += 1
-            self.running.setdefault(shape, {})[worker.process] = worker
+            self.running.setdefault(key, {})[worker.process] = worker
             return worker
-        if (self.books.is_careful or shape.care) and not self.places.may_begin(shape):
-            return None  # To refill one is to begin something, too.
-        others_wait = self._others_wait(shape)
+        if (self.books.is_careful or key.care) and not self.places.may_begin(key):
+            return None  # Pipelining to a busy worker also starts a task.
+        others_wait = self._others_wait(key)
         if others_wait and not self.borrowing.borrowed:
-            return None  # A worker that is refilled before it is idle never makes room for them.
-        stays = bool(self.borrowing.borrowed) and self.borrowing.stays(shape, self.books.now)
+            # A worker that is refilled before it is idle never frees resources for the others.
+            return None
+        stays_local = bool(self.borrowing.borrowed) and self.borrowing.stays(key, self.books.now)
         best = None
-        for worker in self.running.get(shape, {}).values():
-            if worker.lender is not None and stays:
+        for worker in self.running.get(key, {}).values():
+            if worker.lender is not None and stays_local:
                 continue
             if worker.blocked or worker.reclaiming or worker.backlog_us > WORKER_BACKLOG_US / 2:
                 continue
@@ -436,7 +473,7 @@ class Scheduler:
                 continue
             if worker.outstanding and (
                 worker.gets_alone(worker.outstanding[0])
-                or worker.gets_alone(self.queues.by_shape[shape][0])
+                or worker.gets_alone(self.queues.by_shape[key][0])
                 or self.books.now - worker.reported > LONG_STUCK_S
             ):
                 continue
@@ -444,20 +481,18 @@ class Scheduler:
                 best = worker
         return best
 
-    def _others_wait(self, shape: Shape) -> bool:
-        return (
-            self.places.others_wait(shape) or bool(self.leases.waiting) or bool(self.lending.asked)
-        )
+    def _others_wait(self, key: Shape) -> bool:
+        return self.places.others_wait(key) or bool(self.leases.waiting) or bool(self.lending.asked)
 
-    def _hand(self, worker: WorkerState, shape: Shape, queue: deque[Range]) -> None:
+    def _hand(self, worker: WorkerState, key: Shape, queue: deque[Range]) -> None:
         work = queue[0]
         task_class = work.task_class
         estimate = task_class.estimate_us
-        room = int((WORKER_BACKLOG_US - worker.backlog_us) / estimate)
-        slots = len(self.running[shape]) + self._more_slots(shape)
-        share = -(-self.queues.counts[shape] // max(1, slots))
+        capacity = int((WORKER_BACKLOG_US - worker.backlog_us) / estimate)
+        slots = len(self.running[key]) + self._more_slots(key)
+        share = -(-self.queues.counts[key] // max(1, slots))
         share = max(share, task_class.worth_a_run(is_near=worker.lender is None))
-        count = max(1, min(room, share, WORKER_BACKLOG_TASKS_MAX, work.high - work.low))
+        count = max(1, min(capacity, share, WORKER_BACKLOG_TASKS_MAX, work.high - work.low))
         if worker.gets_alone(work):
             count = 1
         if task_class.max_calls:
@@ -468,7 +503,7 @@ class Scheduler:
         else:
             part = queue.popleft()
         part.alone = work.alone
-        self.queues.handed(shape, part)
+        self.queues.handed(key, part)
         if not worker.outstanding:
             worker.reported = self.books.now
         worker.outstanding.append(part)
@@ -487,43 +522,47 @@ class Scheduler:
         )
 
     def _within_max_calls(self, worker: WorkerState, task_class: TaskClass, count: int) -> int:
-        """Return how many calls a worker may still be given; after the last one it retires."""
-        given = worker.calls.get(task_class.key, 0)
-        count = min(count, task_class.max_calls - given)
-        worker.calls[task_class.key] = given + count
-        worker.retiring = given + count >= task_class.max_calls
+        """Limit `count` to the worker's remaining max_calls. The worker retires after the last
+        call.
+        """
+        dispatched = worker.calls.get(task_class.key, 0)
+        count = min(count, task_class.max_calls - dispatched)
+        worker.calls[task_class.key] = dispatched + count
+        worker.retiring = dispatched + count >= task_class.max_calls
         return count
 
-    def _more_slots(self, shape: Shape) -> int:
-        """Return how many more workers of this shape the free resources allow (at most 8)."""
-        if not self.places.may_run_here(shape.where, shape.amounts):
+    def _more_slots(self, key: Shape) -> int:
+        """Return how many more workers with this key the free resources allow, up to 8."""
+        if not self.places.may_run_here(key.where, key.amounts):
             return 0
         free = self.resources.offered
         slots = 8
-        for name, units in shape.amounts.items():
+        for name, units in key.amounts.items():
             slots = min(slots, free.get(name, 0) // units)
         return slots
 
-    def _make_room(self, shape: Shape) -> None:
-        """Nothing can take the next range: fork where resources are free, else recall leases."""
-        if self.places.fits_here(shape):
-            wanted = min(self.queues.counts[shape], max(1, self._more_slots(shape)))
-            env = () if is_plain(shape.env) else shape.env
-            self._fork(env, wanted - self.forking.get(env, 0))
-        elif not shape.where.group and self.places.may_run_here(shape.where, shape.amounts):
+    def _make_room(self, key: Shape) -> None:
+        """Get a worker for a key that has none: fork one if resources are free, or else revoke a
+        lease.
+        """
+        if self.places.fits_here(key):
+            count = min(self.queues.counts[key], max(1, self._more_slots(key)))
+            env = () if is_plain(key.env) else key.env
+            self._fork(env, count - self.forking.get(env, 0))
+        elif not key.where.group and self.places.may_run_here(key.where, key.amounts):
             self.leases.recall_for_queue()
 
-    # -- reports ---------------------------------------------------------------------------------
+    # -- reports from workers --------------------------------------------------------------------
 
     def finished(self, process: bytes, reports: Iterable[list[Any]], now: float) -> None:
-        """FINISHED: items are done; [client, first, low, high, busy_us, …] each."""
+        """Handle FINISHED. Each report is [client, first, low, high, busy_us, …]."""
         self.books.now = now
         worker = self.workers.get(process)
         if worker is None:
             return
         worker.reported = now
         if len(self.queues.by_shape) >= SHAPES_MANY:
-            self.books.drop_shapes(lambda _shape: True)
+            self.books.drop_shapes(lambda _key: True)
         for client, first, low, high, busy_us, *more in reports:
             task_class = self._progress(worker, client, first, low, high, busy_us)
             if task_class is not None and (len(more) > 1 or self.books.is_careful):
@@ -565,11 +604,11 @@ class Scheduler:
             return
         more = bool(self.queues.counts.get(worker.shape)) and not worker.blocked
         if more and not self.places.others_wait(worker.shape) and not self.lending.asked:
-            return  # pump() refills it without giving the resources back in between.
+            return  # schedule() refills the worker, which keeps its resources meanwhile.
         self._free(worker)
 
     def _let_go(self, worker: WorkerState) -> None:
-        """What was to refill a drained worker went elsewhere: it gives its resources back."""
+        """Free a drained worker that the scheduling pass did not refill after all."""
         if (
             not worker.outstanding
             and worker.state == RUNNING
@@ -589,7 +628,7 @@ class Scheduler:
             self.leaving.release(worker, self.books.now)
         worker.blocked = False
         if worker.retiring:
-            worker.state = IDLE  # And in no pool: nobody finds it any more.
+            worker.state = IDLE  # The worker joins no idle pool, so it gets no more work.
             worker.shape = None
             worker.pooled = False
             worker.blameless = True
@@ -600,7 +639,7 @@ class Scheduler:
             self.books.put_idle(worker)
 
     def _returned(self, process: bytes, *, spent: bool) -> None:
-        """A worker that was lent to another node is back, with nothing to do."""
+        """Take back an idle worker that was leased to another node."""
         worker = self.workers.get(process)
         if worker is None or worker.pooled or worker.grant is None:
             return
@@ -610,18 +649,18 @@ class Scheduler:
         self.pump()
 
     def tick(self, now: float) -> None:
-        """Time has passed: take work back from workers stuck in a long task."""
+        """Run work stealing and speculation, and then a scheduling pass."""
         self.books.now = now
         self.rebalancing.run(now)
         self.stragglers.run()
         self.pump()
 
     def needs_tick(self) -> bool:
-        """Whether a worker has tasks behind its running one while others could run them."""
+        """Return whether work stealing, worker leases or speculation need tick()."""
         return self.rebalancing.needs_tick or self.leases.needs_tick or self.stragglers.needs_tick
 
     def seize(self, process: bytes) -> None:
-        """A worker has been stopped: others run what it has not begun."""
+        """Requeue the unstarted tasks of a worker that a signal or a debugger has stopped."""
         worker = self.workers.get(process)
         if worker is None:
             return
@@ -630,12 +669,12 @@ class Scheduler:
         self.pump()
 
     def reclaimed(self, process: bytes, rows: list[list[Any]]) -> None:
-        """RECLAIMED: the worker has not begun these ranges [client, first, low, high]."""
+        """Handle RECLAIMED: requeue the ranges [client, first, low, high] that a worker gave up."""
         worker = self.workers.get(process)
         if worker is None:
             return
-        found = self.rebalancing.given_back(worker, rows)
-        for work in self.stragglers.given_back(worker, found):
+        stolen = self.rebalancing.given_back(worker, rows)
+        for work in self.stragglers.given_back(worker, stolen):
             self.queue(work, front=True)
         if not worker.outstanding:
             self._drained(worker)
@@ -643,7 +682,9 @@ class Scheduler:
         self._let_go(worker)
 
     def blocked(self, process: bytes) -> None:
-        """BLOCKED: the task waits; its CPU and what is queued behind it go to others."""
+        """Handle BLOCKED: release the worker's CPUs and steal the tasks queued behind the blocked
+        one.
+        """
         worker = self.workers.get(process)
         if worker is None or worker.blocked:
             return
@@ -655,7 +696,9 @@ class Scheduler:
         self._fork((), self.books.forks_wanted(worker.env))
 
     def unblocked(self, process: bytes) -> None:
-        """UNBLOCKED: the task runs on, at once; new work waits until the CPU is paid back."""
+        """Handle UNBLOCKED. The task resumes at once, and new work waits until the CPU debt is
+        repaid.
+        """
         worker = self.workers.get(process)
         if worker is None or not worker.blocked:
             return
@@ -664,14 +707,14 @@ class Scheduler:
         if worker.grant is not None:
             self.resources.reclaim(worker.grant)
 
-    # -- leases and cancels ----------------------------------------------------------------------
+    # -- worker leases and cancellation ----------------------------------------------------------
 
     def lease(self, client: bytes, class_number: int) -> None:
-        """LEASE: grant a worker, now or in turn, or refuse."""
+        """Handle LEASE: grant a worker now or later, or refuse."""
         self.leases.ask(client, class_number)
 
     def unlease(self, client: bytes, process: bytes) -> None:
-        """UNLEASE: the worker is idle again."""
+        """Handle UNLEASE: return the worker to the pool."""
         if self.leases.has(client, process):
             self._free(self.workers[process])
             self.pump()
@@ -679,9 +722,10 @@ class Scheduler:
     def cancel(
         self, client: bytes, first: int, item: int, *, force: bool = False
     ) -> tuple[bool, bytes | None]:
-        """Remove a queued task: (removed, None), or (False, the worker that has it or None).
+        """Cancel a task. Return (True, None) if it was queued, or else (False, its worker or None).
 
-        One that is not here is remembered: its batch may be on its way, or come back unrun.
+        The cancellation of a task that is not queued is remembered, because its batch may be in
+        transit or may be stolen back from a worker.
         """
         self.stragglers.cancelled((client, first, item), force=force)
         if self.queues.remove(client, first, item):
@@ -691,29 +735,30 @@ class Scheduler:
         return False, next((worker.process for worker in running), None)
 
     def forgive(self, process: bytes, client: bytes, first: int, item: int) -> None:
-        """A worker is about to be killed for this task: it must not run again."""
+        """Make sure that a task is not retried after its worker is killed to cancel it."""
         worker = self.workers.get(process)
         if worker is not None:
             worker.forgive(client, first, item)
 
     def reconcile(self, client: bytes, rows: list[list[int]]) -> None:
-        """Tell a client which ranges [first, low, high] are neither queued nor handed out.
+        """Handle RECONCILE: tell a client which of its ranges [first, low, high] this node lacks.
 
-        Nor ended by a worker that lives: what came of those is on its way. Behind all that was
-        commanded before: it sends them again, or takes them for lost with a worker, unless it has
-        heard what became of them.
+        A range is known if it is queued, dispatched, or finished by a live worker, whose results
+        are then in transit. The reply follows all earlier commands, so the client has received any
+        failure notices by then. It resubmits the remaining tasks or treats them as lost with a
+        worker.
         """
         missing = missing_ranges(self.books.known_of(client), rows)
         self.commands.send(client, messages.RECONCILED, missing)
 
-    # -- for people and tests --------------------------------------------------------------------
+    # -- statistics and invariants ---------------------------------------------------------------
 
     def statistics(self) -> dict[str, Any]:
         """Return counts for status and metrics."""
         return {**self.books.statistics(), "second_runs": self.stragglers.statistics()}
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is broken."""
         self.books.check()
         self.borrowing.check()
         self.lending.check()

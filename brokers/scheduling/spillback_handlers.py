@@ -1,8 +1,7 @@
-"""Workers lent and borrowed, as messages: the shell around spillback.py and remote_grants.py.
+"""The I/O layer of spillback: the messages behind spillback.py and remote_grants.py.
 
-What    Carries requests and answers, work for borrowed workers and what lent workers tell of
-        their work.
-Never   decides who lends or gives back; lets a node speak to a worker that it has not borrowed.
+It sends and receives worker requests and their replies, forwards the reports of granted workers to
+their requesters, and produces this node's load reports.
 """
 
 from __future__ import annotations
@@ -30,9 +29,11 @@ from .scheduler import Scheduler
 _LOAD_S = 0.1
 _EARLY_ROWS_MAX = 4096
 _LOAD_SOON_S = 0.01
-"""News that there is room again must not wait for long: others may."""
+"""The shorter interval for load reports that show more free resources, which other nodes may be
+waiting for."""
 _SEEK_S = 0.001
-"""A loaded node wakes thousands of times a second: it looks around less often."""
+"""The minimum interval between two searches for remote workers. A loaded node runs thousands of
+event loop iterations a second."""
 
 WORK_MAIL = frozenset((messages.FINISHED, messages.MADE_AGAIN, messages.ACTOR_STARTED))
 WORK_CALLS = frozenset(
@@ -41,13 +42,15 @@ WORK_CALLS = frozenset(
         *(messages.BLOCKED, messages.UNBLOCKED),
     )
 )
-"""What a lent worker tells of its work: for who has borrowed it."""
+"""The RPCs that a granted worker's node forwards to the requester. WORK_MESSAGES is the same for
+messages to the node's inbox."""
 _BOTH_CALLS = frozenset((messages.BLOCKED, messages.UNBLOCKED))
-"""Of these: its own node counts the CPU, the borrower the work."""
+"""The RPCs that both nodes handle: the grantor accounts for the CPU, and the requester for the
+tasks."""
 
 
 class _Lifeline:
-    """What the node writes to a borrowed worker's lifeline: through its own node."""
+    """Stands in for the control channel of a remote worker, by sending through the worker's node."""
 
     def __init__(self, members: Members, worker: bytes) -> None:
         self._members = members
@@ -55,23 +58,17 @@ class _Lifeline:
         self.outbound_bytes = 0
 
     def queue(self, packed: bytes) -> None:
-        """Send on."""
         self._members.send(node_of(self._worker), peer_messages.TELL_WORKER, self._worker, packed)
 
 
 class Loans:
-    """The borrowed workers as processes, and the load that others are told of.
+    """Connects the two spillback state machines to the other nodes.
 
     Args:
-        node: this one.
-        members: the other nodes.
-        membership: which of their lives are over, and whether the GCS has taken this node in.
-        loop: of this node.
-        scheduler: which borrows and lends.
-        processes: those of this node.
-        report: tells a borrower what a worker says of its work, behind what that has sent.
-        on_host: called with a worker that is lent for an actor, and the node that is to have it.
-        on_death: called when a borrowed worker is gone, as ends.tell_of_death() but for the node.
+        report: forwards a worker's report to its requester, after the worker's earlier messages.
+        on_actor_worker: called with a worker that is granted for an actor, and the requester.
+        on_death: called when a remote worker is gone. It takes the arguments of
+            process_death.announce_death() after the node.
     """
 
     def __init__(
@@ -99,17 +96,18 @@ class Loans:
         self.borrowed: dict[bytes, Process] = {}
         self._load_at = self._sought_at = self._swept_at = 0.0
         self._early: dict[NodeId, bytes] = {}
-        """Rows that the GCS has told of nodes that are no members yet."""
+        """The published load reports of nodes that this node has no link to yet."""
         self._load: list[Any] = []
-        """What was reported last, as far as it is news when it changes."""
+        """The significant fields of the last load report, to detect changes."""
         self._begun: dict[bytes, Begun | None] = {}
-        """What had begun in lent workers of whose death the borrower is to hear."""
+        """For each dead granted worker, the actor calls that had started. The requester is sent
+        these."""
 
-    # -- every wake ------------------------------------------------------------------------------
+    # -- periodic work ---------------------------------------------------------------------------
 
     @property
     def due_s(self) -> float:
-        """In how many seconds after_wake() wants to be called."""
+        """The number of seconds until after_iteration() is due."""
         scheduler = self._scheduler
         if scheduler.borrowing.needs_tick or scheduler.lending.needs_tick:
             return 0.005
@@ -117,9 +115,9 @@ class Loans:
         return min(due, _LOAD_S) if self._members else 60.0
 
     def after_wake(self) -> bytes | None:
-        """What waits here may run elsewhere; what is free here others may use.
+        """Request, offer, revoke and return workers as needed.
 
-        Returns our row of the load table, where it has changed and the GCS is to tell all others.
+        Returns this node's packed load report if it has changed and the GCS should publish it.
         """
         scheduler, now = self._scheduler, self._loop.now
         scheduler.lending.tick(now)
@@ -137,15 +135,15 @@ class Loans:
 
     def _changed_load(self, now: float) -> bytes | None:
         if not self._membership.incarnation:
-            return None  # The GCS does not know this node yet.
+            return None  # This node has not joined the GCS yet.
         scheduler = self._scheduler
         available = scheduler.resources.offered
         before: dict[str, int] = self._load[1] if self._load else {}
-        more = any(units > before.get(name, 0) for name, units in available.items())
-        if not more and now < self._load_at + _LOAD_S:
+        has_more_free = any(units > before.get(name, 0) for name, units in available.items())
+        if not has_more_free and now < self._load_at + _LOAD_S:
             return None
         row = scheduler.borrowing.report(now)
-        # A wait is an estimate that moves while nothing happens: half or twice as much is news.
+        # The estimated wait drifts constantly, so only a change by a factor of two counts.
         wait = row.wait_us.bit_length()
         load = [row.incarnation, available, dict(row.total), row.queue_tasks, wait, row.state]
         self._load_at = now
@@ -155,42 +153,42 @@ class Loans:
         return packb(row.fields())
 
     def published(self, rows: Mapping[bytes, bytes]) -> None:
-        """The GCS tells rows of the load table, by node; those of who is no member count nothing.
+        """Apply the load reports that the GCS has published. Those of non-members are kept for
+        later.
 
         Raises:
-            RemoteProtocolError: one of them is malformed.
+            RemoteProtocolError: a report is malformed.
         """
-        found = []
+        reports = []
         for node, packed in rows.items():
             member = self._members.get(node)
             if member is not None and member.role is not Role.NODE:
-                continue  # A client has nothing to offer, whatever it says.
+                continue  # A client has no workers to offer, whatever it reports.
             if member is not None:
                 row = read_load(unpackb(packed))
                 if row.node == node and self._membership.admits(node, row.incarnation):
-                    found.append(row)
+                    reports.append(row)
             elif node != self._node:
                 self._early[node] = packed
         while len(self._early) > _EARLY_ROWS_MAX:
             del self._early[next(iter(self._early))]
-        self._scheduler.borrowing.table.published(found)
+        self._scheduler.borrowing.table.published(reports)
 
-    def node_joined(self, node: NodeId, greeted: list[Any]) -> None:
-        """A node is a member now.
+    def node_joined(self, node: NodeId, load: list[Any]) -> None:
+        """Add a new member to the load table.
 
         Args:
-            node: which.
-            greeted: its row as it was when it greeted us; the GCS may have told a newer one since.
+            load: the report in the node's handshake. The GCS may have published a newer one since.
         """
-        self._scheduler.borrowing.heard(read_load(greeted))
+        self._scheduler.borrowing.heard(read_load(load))
         early = self._early.pop(node, None)
         if early is not None:
             self.published({node: early})
 
-    # -- what other nodes say --------------------------------------------------------------------
+    # -- messages from other nodes ---------------------------------------------------------------
 
     def offered(self, _node: NodeId, row: list[Any]) -> None:
-        """OFFER: a node has room for what waits here."""
+        """Handle OFFER: a node has free workers."""
         self._scheduler.borrowing.offered(read_load(row), self._loop.now)
 
     def asked(
@@ -201,10 +199,10 @@ class Loans:
         resources: dict[str, int],
         environment: list[list[str]],
         for_actor: bool,
-        patient: bool,
-        was_lost: bool,
+        may_wait: bool,
+        is_recovery: bool,
     ) -> None:
-        """BORROW: a node wants a worker of ours."""
+        """Handle BORROW: a node requests a worker."""
         self._scheduler.lending.borrow(
             node,
             number,
@@ -212,8 +210,8 @@ class Loans:
             read_request(resources),
             tuple((name, value) for name, value in environment),
             for_actor=for_actor,
-            patient=patient,
-            was_lost=was_lost,
+            patient=may_wait,
+            was_lost=is_recovery,
             now=self._loop.now,
         )
 
@@ -226,18 +224,17 @@ class Loans:
         gpu_ids: list[str],
         load: list[Any] | None,
     ) -> None:
-        """LENT: a worker, or word that there is none and what the node has."""
+        """Handle LENT: a node grants a worker, or refuses and sends its current load."""
         if worker is not None:
             self.came(worker, pid)
-        borrowing = self._scheduler.borrowing
+        spillback = self._scheduler.borrowing
         if load is not None:
-            borrowing.heard(read_load(load))
-        borrowing.lent(node, number, worker, tuple(gpu_ids), self._loop.now)
+            spillback.heard(read_load(load))
+        spillback.lent(node, number, worker, tuple(gpu_ids), self._loop.now)
 
-    # -- borrowed workers ------------------------------------------------------------------------
+    # -- remote workers --------------------------------------------------------------------------
 
     def borrow(self, command: types.Borrow) -> None:
-        """Ask for a worker."""
         job, owner = job_of(command.env), ends_with(command.env)
         if owner != job and (details := self._processes.jobs.get(job)) is not None:
             actor = bytes.fromhex(owner) if is_actor_id(owner) else None
@@ -257,12 +254,12 @@ class Loans:
             self._scheduler.borrowing.lent(command.node, command.request, None, (), self._loop.now)
 
     def came(self, worker: bytes, pid: int) -> None:
-        """A borrowed worker is ours to give work to."""
-        lifeline = cast(Channel, _Lifeline(self._members, worker))  # It is only written to.
-        self.borrowed[worker] = Process(worker, "borrowed", pid, lifeline, {"endpoint": ""})
+        """Register a remote worker as a process that this node can send to."""
+        # The node only writes to it.
+        control_channel = cast(Channel, _Lifeline(self._members, worker))
+        self.borrowed[worker] = Process(worker, "borrowed", pid, control_channel, {"endpoint": ""})
 
     def give_back(self, command: types.GiveBack) -> None:
-        """A borrowed worker is not needed any more."""
         self.borrowed.pop(command.worker, None)
         self._members.send(command.lender, peer_messages.GIVE_BACK, command.worker, command.spent)
 
@@ -275,23 +272,21 @@ class Loans:
         lacks_memory: bool,
         may_run: bool = False,
     ) -> None:
-        """A borrowed worker has died: its node says so, and what calls had begun there.
+        """Handle the report of a grantor that a remote worker has died.
 
         Args:
-            worker: the dead one.
-            reason: of its death.
-            begun: the calls of actors that had begun there.
-            lacks_memory: its node has stopped it, since memory ran short there.
-            may_run: another life of its actor may, for a moment.
+            started_calls: the actor calls that had started in the worker.
+            out_of_memory: the grantor's OOM policy killed the worker.
+            may_run: another incarnation of the worker's actor may still be running.
         """
         reason = f"{reason}, on node {node_of(worker).hex()}"
-        known = self._scheduler.workers.get(worker)
-        if lacks_memory and known is not None:
-            known.ended_for = reason
+        worker_state = self._scheduler.workers.get(worker)
+        if lacks_memory and worker_state is not None:
+            worker_state.ended_for = reason
         self._gone(worker, reason, may_run=may_run, begun=begun)
 
     def worker_lost(self, worker: bytes, reason: str) -> None:
-        """A borrowed worker is out of reach."""
+        """Handle the loss of the link to a remote worker's node. The worker may still be running."""
         self._gone(worker, reason, may_run=True)
 
     def _gone(
@@ -302,20 +297,20 @@ class Loans:
             self._on_death(worker, reason, process, may_run=may_run, begun=begun)
 
     def suspect(self, worker: bytes) -> None:
-        """A borrowed worker does not answer: is it stopped?"""
+        """Ask the node of an unresponsive remote worker whether a signal has stopped the worker."""
         self._members.send(node_of(worker), peer_messages.SUSPECTED, worker)
 
-    # -- lent workers ----------------------------------------------------------------------------
+    # -- granted workers -------------------------------------------------------------------------
 
     def lend(self, command: types.Lend) -> None:
-        """Answer a request."""
+        """Send the reply to a worker request."""
         worker = command.worker
         scheduler = self._scheduler
-        # Who was refused has an old row of ours: the next one asks where there is more.
+        # A refused requester has a stale report of this node. A fresh one steers it to other nodes.
         load = scheduler.borrowing.report(self._loop.now).fields() if worker is None else None
         process = None if worker is None else self._processes.by_id.get(worker)
-        loan = None if worker is None else self._scheduler.lending.lent.get(worker)
-        if worker is not None and loan is not None and loan.for_actor:
+        lease = None if worker is None else self._scheduler.lending.lent.get(worker)
+        if worker is not None and lease is not None and lease.for_actor:
             self._on_host(worker, command.node)
         self._members.send(
             command.node,
@@ -328,41 +323,44 @@ class Loans:
         )
 
     def offer(self, command: types.Offer) -> None:
-        """Somebody waits, and we have nothing to do."""
         row = self._scheduler.borrowing.report(self._loop.now).fields()
         self._members.send(command.node, peer_messages.OFFER, row)
 
     def hosts_for_others(self, worker: bytes) -> bool:
-        """Return whether an actor of another node lives in a worker of ours."""
-        loan = self._scheduler.lending.lent.get(worker)
-        return loan is not None and loan.for_actor
+        """Return whether a local worker runs an actor of another node."""
+        lease = self._scheduler.lending.lent.get(worker)
+        return lease is not None and lease.for_actor
 
-    def had_begun(self, worker: bytes, begun: Begun | None) -> None:
-        """Keep what had begun in a lent worker that has died, for lost()."""
-        self._begun[worker] = begun
+    def had_begun(self, worker: bytes, started_calls: Begun | None) -> None:
+        """Keep the started calls of a dead granted worker for send_worker_died()."""
+        self._begun[worker] = started_calls
 
     def lost(self, command: types.LoanLost) -> None:
-        """A lent worker has died."""
+        """Tell the requester that a granted worker has died."""
         worker = command.worker
         reason = command.reason.removeprefix(f"worker {worker.hex()} died: ")
         died = (worker, reason, self._begun.pop(worker, None), command.lacks_memory)
         self._members.send(command.node, peer_messages.WORKER_DIED, *died)
 
     def take_mail(self, process: Process, kind: int, header: bytes) -> bool:
-        """A lent worker reports of its work: to who has borrowed it. False: it is for us."""
+        """Forward a granted worker's message to its requester. Return False if this node handles
+        it.
+        """
         return kind in WORK_MAIL and self._pass_on(process, header)
 
     def take_call(self, process: Process, kind: int, packed: bytes) -> bool:
-        """The same of what it writes to its stream."""
+        """Forward a granted worker's RPC to its requester. Return False if this node handles it
+        too.
+        """
         if kind == messages.ACTOR_EXIT:
-            loan = self._scheduler.lending.lent.get(process.identity)
-            if loan is not None:
-                loan.last_words += (packed,)
+            lease = self._scheduler.lending.lent.get(process.identity)
+            if lease is not None:
+                lease.last_words += (packed,)
         return kind in WORK_CALLS and self._pass_on(process, packed) and kind not in _BOTH_CALLS
 
     def _pass_on(self, process: Process, packed: bytes) -> bool:
-        loan = self._scheduler.lending.lent.get(process.identity)
-        if loan is None:
+        lease = self._scheduler.lending.lent.get(process.identity)
+        if lease is None:
             return False
-        self._report(process, loan.borrower, packed)
+        self._report(process, lease.borrower, packed)
         return True

@@ -1,9 +1,4 @@
-"""The scheduler's books: its workers, what waits for one, and what is on its way.
-
-What    The state that all parts of the scheduler share, and what only changes or counts it: which
-        worker is idle, how many are being started, who has what.
-Never   decides who gets a worker.
-"""
+"""The state that all parts of the scheduler share: workers, queues and resources."""
 
 from __future__ import annotations
 
@@ -33,65 +28,67 @@ from .types import (
 
 _FEW_WAIT, _AHEAD_OF_FEW = 2, 2
 _MANY_WAIT, _AHEAD_OF_MANY = 6, 4
-"""From so many waiting workers on, so many are idle or on their way."""
+"""Once _MANY_BLOCKED workers are blocked, _SPARE_FOR_MANY workers are kept idle or starting. The
+line above is the same rule for a few blocked workers."""
 
 _TRIAL_S = 2.0
-"""Of a function that takes longer one more task begins after each such time."""
+"""If a trial task runs longer than this, another task of its function may start."""
 
 SHAPES_MANY = 32
-"""More are of a program that gives each task amounts of its own."""
+"""This many scheduling keys indicate a program that gives each task different amounts."""
 
 
 class Books:
-    """Tasks, workers and resources of one node.
+    """The tasks, workers and resources of one node.
 
     Args:
-        resources: what this node has, and what of it is free.
-        runs_work: False on a driver's node: all that is submitted there runs elsewhere.
+        runs_work: False on a remote driver's node, whose tasks all run on other nodes.
     """
 
     def __init__(self, resources: ResourceSet, *, runs_work: bool = True) -> None:
         self.resources = resources
         self.runs_work = runs_work
         self.is_leaving = False
-        """This node drains: it takes no work, if there is anybody else to do it."""
+        """This node is draining. It takes no work that another node can run."""
         self.is_short = False
-        """There is hardly any memory left: nothing new begins until somebody has ended."""
+        """Memory is nearly exhausted, so no task starts until another has ended."""
         self.is_careful = False
-        """That is so, or tasks take so much of it that each is to be thought about."""
+        """Each dispatch must consult the OOM policy, because memory is low or tasks use much of it.
+        """
         self.is_stopping = False
-        """This node ends: no worker is replaced any more."""
+        """The node is shutting down and no longer replaces workers."""
         self.now = 0.0
         self.commands: Outbox[Command] = Outbox()
         self.classes: dict[tuple[bytes, int], TaskClass] = {}
         self.queues = TaskQueues()
         self.claims: deque[Claim] = deque()
         self.parked_claims: dict[bytes, Claim] = {}
-        """By actor: the claims in pending placement groups, which scheduling passes skip."""
+        """The worker requests in pending placement groups, by actor. Scheduling passes skip them.
+        """
         self.workers: dict[bytes, WorkerState] = {}
-        """Those that are borrowed too."""
+        """The local and the remote workers."""
         self.idle: dict[Environment, list[WorkerState]] = {}
         self.running: dict[Shape, dict[bytes, WorkerState]] = {}
         self.forking: dict[Environment, int] = {}
-        """How many workers are being started."""
+        """The number of workers that are starting, by environment."""
         self.ended_jobs: set[str] = set()
 
     @property
     def takes_work(self) -> bool:
-        """Whether work may come here: it is no driver's node, and is not leaving."""
+        """Whether this node accepts work: it is neither a remote driver's node nor draining."""
         return self.runs_work and not self.is_leaving
 
-    # -- changes ---------------------------------------------------------------------------------
+    # -- updates ---------------------------------------------------------------------------------
 
-    def drop_shapes(self, is_over: Callable[[Shape], bool]) -> None:
-        """Forget shapes of which nothing waits, or nothing runs: each wake looks at them all."""
-        self.queues.drop_shapes(is_over)
-        for shape in [each for each, workers in self.running.items() if not workers]:
-            if is_over(shape):
-                del self.running[shape]
+    def drop_shapes(self, predicate: Callable[[Shape], bool]) -> None:
+        """Forget the unused keys that match the predicate. Every scheduling pass visits all keys."""
+        self.queues.drop_shapes(predicate)
+        for key in [each for each, workers in self.running.items() if not workers]:
+            if predicate(key):
+                del self.running[key]
 
     def started(self, worker: WorkerState) -> None:
-        """A worker is not on its way any more: it is ready, or dead."""
+        """Stop counting a worker as starting, because it is ready or dead."""
         left = self.forking.get(worker.env, 0) - 1
         if left > 0:
             self.forking[worker.env] = left
@@ -99,7 +96,7 @@ class Books:
             self.forking.pop(worker.env, None)
 
     def put_idle(self, worker: WorkerState) -> None:
-        """A worker has nothing to do: whoever needs one may take it."""
+        """Put a worker into the idle pool of its environment."""
         worker.state = IDLE
         worker.shape = None
         worker.lessee = None
@@ -108,7 +105,7 @@ class Books:
         self.idle.setdefault(worker.env, []).append(worker)
 
     def take_idle(self, env: Environment) -> WorkerState | None:
-        """Take an idle worker of this environment, or one that has served nobody yet."""
+        """Take an idle worker with this environment, or a fresh worker that has served no job yet."""
         pool = self.idle.get(env)
         if pool:
             return pool.pop()
@@ -120,30 +117,30 @@ class Books:
         return worker
 
     def withdraw(self, actor: bytes) -> bool:
-        """Take back a claim that was not served; returns whether there was one."""
+        """Cancel an actor's pending worker request. Return whether there was one."""
         if self.parked_claims.pop(actor, None) is not None:
             return True
-        for claim in self.claims:
-            if claim.actor == actor:
-                self.claims.remove(claim)
+        for request in self.claims:
+            if request.actor == actor:
+                self.claims.remove(request)
                 return True
         return False
 
     def end(
-        self, is_over: Callable[[Range], bool], *, lessee: bytes | None = None, runs: bool = True
+        self, predicate: Callable[[Range], bool], *, lessee: bytes | None = None, runs: bool = True
     ) -> None:
-        """Forget ranges that nobody waits for any more, and end the workers that run them.
+        """Drop the ranges that match the predicate, and kill the workers that run them.
 
         Args:
-            is_over: says of a range whether it is one of these.
-            lessee: who has leased workers and is dead, where that is the reason.
-            runs: False: all have run, and who has them is about to say so.
+            lessee: a dead client, whose leased workers are killed too.
+            may_be_running: False if all the tasks have finished and only their reports are missing.
+                Their workers then stay alive.
         """
-        self.queues.drop(is_over)
+        self.queues.drop(predicate)
         for worker in self.workers.values():
-            if any(map(is_over, worker.outstanding)):
+            if any(map(predicate, worker.outstanding)):
                 worker.outstanding = deque(
-                    Withdrawn(work) if is_over(work) else work for work in worker.outstanding
+                    Withdrawn(work) if predicate(work) else work for work in worker.outstanding
                 )
                 if not runs:
                     continue
@@ -152,38 +149,39 @@ class Books:
             worker.blameless = worker.retiring = True
             self.commands.append(Kill(worker.process, "its caller is gone"))
 
-    # -- what waits ------------------------------------------------------------------------------
+    # -- demand ----------------------------------------------------------------------------------
 
     @property
     def is_wanted(self) -> bool:
-        """Whether something waits for what this node has; the rest waits for another node."""
-        shortage = self.resources.shortage
+        """Whether any waiting task or worker request could run on this node's resources."""
+        infeasible = self.resources.shortage
         return self.has_claims or any(
-            not shortage(shape.amounts) for shape in self.queues.shapes_waiting()
+            not infeasible(key.amounts) for key in self.queues.shapes_waiting()
         )
 
     @property
     def has_claims(self) -> bool:
-        """The same of actors."""
-        shortage = self.resources.shortage
-        return any(not shortage({**each.placement, **each.resources}) for each in self.claims)
+        """Whether any waiting worker request could be met by this node's resources."""
+        infeasible = self.resources.shortage
+        return any(not infeasible({**each.placement, **each.resources}) for each in self.claims)
 
-    # -- counts ----------------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------
 
-    def is_tried(self, shape: Shape) -> bool:
-        """Return whether the others of this shape wait for what one of them shows.
+    def is_tried(self, key: Shape) -> bool:
+        """Return whether the tasks with this key must wait for the measurements of a trial task.
 
-        Not for one that waits itself, perhaps for these; nor for ever.
+        They do not wait for a blocked trial, which may depend on them, nor for longer than
+        _TRIAL_S.
         """
         return any(
             worker.outstanding and not worker.blocked and self.now - worker.reported < _TRIAL_S
-            for worker in self.running.get(shape, {}).values()
+            for worker in self.running.get(key, {}).values()
         )
 
     def known_of(self, client: bytes) -> list[tuple[int, int, int]]:
-        """Return (first, low, high) of what a client may await without a word of its own.
+        """Return (first, low, high) of the client's tasks that need no resubmission.
 
-        It is queued here or handed out from here, or a worker that lives has ended it.
+        These are queued here, dispatched from here, or finished by a worker that is still alive.
         """
         workers = self.workers.values()
         known = [
@@ -192,25 +190,27 @@ class Books:
             if work.task_class.client == client and not work.is_again
         ]
         ended = chain.from_iterable(worker.ended for worker in workers)
-        return known + [(first, low, high) for who, first, low, high in ended if who == client]
+        return known + [
+            (first, low, high) for submitter, first, low, high in ended if submitter == client
+        ]
 
     def forks_wanted(self, env: Environment) -> int:
-        """Return how many workers to start ahead of a chain of tasks that wait for tasks.
+        """Return how many workers to prefork for a chain of tasks that block on other tasks.
 
-        Where several wait already more will come to: starting a worker takes 10 ms, handing a task
-        to one that is there 0.3 ms. The more wait, the longer the chain is likely to go on.
+        If several workers are blocked, more are likely to follow, and the more so the longer the
+        chain is. Starting a worker takes 10 ms, whereas dispatching to an idle one takes 0.3 ms.
         """
-        waiting = self.resources.lent_count
-        if waiting < _FEW_WAIT or not is_plain(env):
+        blocked = self.resources.lent_count
+        if blocked < _FEW_WAIT or not is_plain(env):
             return 0
-        ahead = _AHEAD_OF_FEW if waiting < _MANY_WAIT else _AHEAD_OF_MANY
+        spare = _AHEAD_OF_FEW if blocked < _MANY_WAIT else _AHEAD_OF_MANY
         idle = sum(len(self.idle.get(each, ())) for each in {(), env})
-        return ahead - idle - self.forking.get((), 0)
+        return spare - idle - self.forking.get((), 0)
 
     def function_names(self, process: bytes, reports: Iterable[list[Any]]) -> list[str | None]:
-        """Return what a worker ran, for the events: a name a report.
+        """Return the function name for the event of each FINISHED report.
 
-        "" where it is not known; None where the worker makes the events itself.
+        The name is "" if it is unknown, and None if the worker records the events itself.
         """
         worker = self.workers.get(process)
         outstanding = () if worker is None else worker.outstanding
@@ -244,7 +244,7 @@ class Books:
         }
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is broken."""
         self.resources.check()
         self.queues.check()
         idle = [worker for pool in self.idle.values() for worker in pool]
@@ -256,8 +256,10 @@ class Books:
         for worker in self.workers.values():
             counted = worker.lender is None and worker.state not in (IDLE, STARTING)
             assert (worker.grant is not None) == counted, worker.state
-        for shape, workers in self.running.items():
+        for key, workers in self.running.items():
             for worker in workers.values():
-                assert worker.shape == shape
+                assert worker.shape == key
                 assert worker.state == RUNNING
-                assert worker.outstanding or worker.blameless or worker.lender, "held for nothing"
+                assert worker.outstanding or worker.blameless or worker.lender, (
+                    "an idle worker holds resources"
+                )

@@ -1,8 +1,7 @@
-"""How long tasks run, of functions whose stragglers get a second run.
+"""Measures the tasks of functions with speculate=True, to detect stragglers.
 
-What    How long the tasks of a function usually take, how long a worker has run the one it is at,
-        and whether it used its CPU for that. What a task waits in get is no running time.
-Never   decides what follows; keeps anything of other functions.
+It tracks the typical duration of each function, how long each worker has run its current task, and
+whether the worker used its CPU meanwhile. Time spent blocked in get() does not count.
 """
 
 from __future__ import annotations
@@ -13,17 +12,18 @@ from .state import Books
 from .types import Look, TaskClass, WorkerState
 
 _KNOWN = 3
-"""After so many tasks it is known how long one takes."""
+"""The number of finished tasks after which the mean is trusted."""
 _REMEMBERED = 32
-"""Of the later ones each counts as one of so many."""
+"""The window of the moving average, in tasks."""
 _OUTLIER = 10
-"""None counts for more than so many usual ones: one that stood still for an hour says nothing."""
+"""A sample is capped at this many times the mean, so a task that was stopped for an hour cannot
+distort it."""
 _IDLE_SHARE = 0.25
-"""Of a CPU: who uses less leaves it idle."""
+"""A worker that uses less than this fraction of a CPU leaves it idle."""
 
 
 class _Usual:
-    """A mean that a few stragglers do not move much."""
+    """A moving average that is robust against a few stragglers."""
 
     __slots__ = ("count", "mean_s")
 
@@ -40,17 +40,17 @@ class _Usual:
 
 @define
 class _Wait:
-    """What the task that a worker runs has waited."""
+    """The time that a worker's current task has spent blocked."""
 
     reported: float
-    """When the worker had last reported: of a later task this says nothing."""
+    """The time of the worker's last report, which identifies the task that this entry is about."""
     since: float | None = None
     total_s: float = 0.0
 
 
 @define
 class _Used:
-    """What a worker had used when it was looked at for the first time during a task."""
+    """The first sample of a worker's CPU time during its current task."""
 
     reported: float
     at: float
@@ -59,49 +59,46 @@ class _Used:
 
 
 class RunningTimes:
-    """Of the tasks of one node."""
+    """The task durations of one node."""
 
-    def __init__(self, books: Books) -> None:
-        self._books = books
+    def __init__(self, state: Books) -> None:
+        self._books = state
         self.usual: dict[tuple[bytes, int], _Usual] = {}
-        """By function; there are no others. Where there is none nothing needs to be looked at."""
+        """The mean duration of each task class with speculate=True. If this is empty, speculation
+        has nothing to do."""
         self._waits: dict[bytes, _Wait] = {}
         self._used: dict[bytes, _Used] = {}
 
     def declared(self, task_class: TaskClass) -> None:
-        """A client has such a function."""
         self.usual[task_class.key] = _Usual()
 
     def client_died(self, client: bytes) -> None:
-        """Nobody calls its functions any more."""
         for key in [key for key in self.usual if key[0] == client]:
             del self.usual[key]
 
     def worker_died(self, process: bytes) -> None:
-        """Nothing runs there any more."""
         self._waits.pop(process, None)
         self._used.pop(process, None)
 
-    # -- functions -------------------------------------------------------------------------------
+    # -- finished tasks --------------------------------------------------------------------------
 
     def ended(self, worker: WorkerState, task_class: TaskClass, busy_s: float, count: int) -> None:
-        """A worker has run so many tasks of a function."""
+        """Record that a worker has finished `count` tasks in `busy_s` seconds."""
         waited = self._waits.pop(worker.process, None)
         if waited is not None:
             busy_s = max(0.0, busy_s - waited.total_s)
-        usual = self.usual.get(task_class.key)
-        if usual is not None:
-            usual.observe(busy_s / count, count)
+        mean = self.usual.get(task_class.key)
+        if mean is not None:
+            mean.observe(busy_s / count, count)
 
     def usual_s(self, task_class: TaskClass) -> float | None:
-        """Return how long a task of a function takes; None: too few have ended."""
-        usual = self.usual.get(task_class.key)
-        return None if usual is None or usual.count < _KNOWN else usual.mean_s
+        """Return the typical duration of a task, or None if too few tasks have finished."""
+        mean = self.usual.get(task_class.key)
+        return None if mean is None or mean.count < _KNOWN else mean.mean_s
 
-    # -- what runs -------------------------------------------------------------------------------
+    # -- running tasks ---------------------------------------------------------------------------
 
     def blocked(self, worker: WorkerState) -> None:
-        """The task that a worker runs waits."""
         if worker.outstanding and worker.outstanding[0].task_class.speculates:
             wait = self._waits.get(worker.process)
             if wait is None or wait.reported != worker.reported:
@@ -109,15 +106,15 @@ class RunningTimes:
             wait.since = self._books.now
 
     def unblocked(self, worker: WorkerState) -> None:
-        """It goes on."""
         wait = self._waits.get(worker.process)
         if wait is not None and wait.since is not None:
             wait.total_s += self._books.now - wait.since
             wait.since = None
-            self._used.pop(worker.process, None)  # While it waited it used no CPU.
+            # Sample again, because a blocked task uses no CPU.
+            self._used.pop(worker.process, None)
 
     def running_s(self, worker: WorkerState) -> float:
-        """Return how long a worker has run the task that it is at."""
+        """Return how long a worker has run its current task, not counting blocked time."""
         now = self._books.now
         wait = self._waits.get(worker.process)
         if wait is None or wait.reported != worker.reported:
@@ -126,24 +123,24 @@ class RunningTimes:
         return now - worker.reported - wait.total_s - waits_s
 
     def look(self, worker: WorkerState, *, again: bool) -> None:
-        """Find out whether a worker of this node uses its CPU: it takes two looks."""
-        used = self._used.get(worker.process)
-        is_new = used is None or used.reported != worker.reported
+        """Request a sample of a local worker's CPU time. It takes two to show whether it is idle."""
+        sample = self._used.get(worker.process)
+        is_new = sample is None or sample.reported != worker.reported
         if worker.lender is None and (again or is_new):
             self._books.commands.append(Look(worker.process))
 
     def looked(self, process: bytes, cpu_s: float) -> None:
-        """So much CPU time a worker has used since it began."""
+        """Record the total CPU time that a worker has used since it started."""
         worker, now = self._books.workers.get(process), self._books.now
         if worker is None:
             return
-        used = self._used.get(process)
-        if used is None or used.reported != worker.reported:
+        sample = self._used.get(process)
+        if sample is None or sample.reported != worker.reported:
             self._used[process] = _Used(worker.reported, now, cpu_s)
         else:
-            used.is_idle = cpu_s - used.cpu_s < _IDLE_SHARE * (now - used.at)
+            sample.is_idle = cpu_s - sample.cpu_s < _IDLE_SHARE * (now - sample.at)
 
     def leaves_cpu_idle(self, worker: WorkerState) -> bool:
-        """Whether a worker does not use its CPU, though its task does not wait in get."""
-        used = self._used.get(worker.process)
-        return used is not None and used.reported == worker.reported and used.is_idle
+        """Return whether a worker leaves its CPU idle although its task is not blocked."""
+        sample = self._used.get(worker.process)
+        return sample is not None and sample.reported == worker.reported and sample.is_idle

@@ -1,8 +1,7 @@
-"""The nouns of scheduling: shapes, ranges, workers, claims, and the scheduler's commands.
+"""The scheduler's data types and commands.
 
-What    Data only. A Range is a part of a submitted batch: splitting it copies nothing, because
-        the payload stays whole and the bounds move.
-Never   decides anything.
+A Range is a slice of a submitted batch. Splitting a range copies nothing: the parts share the
+payload and differ only in their bounds.
 """
 
 from __future__ import annotations
@@ -28,32 +27,36 @@ from ..resources.node_resources import Grant, read_request
 from ..resources.node_selection import ANYWHERE, Where, read_where
 
 _ENDED_MAX = EDGE_BACKLOG_BYTES_MAX // INLINE_BYTES_MAX
-"""Ranges that a worker has ended and is known to have: as many as it keeps results of."""
+"""The number of finished ranges to remember for each worker. It matches the number of results that
+a worker can buffer."""
 SHORT_US = 1_000.0
-"""Where some take so much longer that the mean is above this, all of them count as long."""
+"""If the mean duration exceeds this, all tasks of the class count as long, however short some are.
+"""
 _RUN_US = 100.0
-"""Work that is worth a RUN: with its answers that costs as much."""
+"""The least work that justifies a RUN message, which with its replies costs about as much."""
 _QUICK_US, _QUICK_RUN_US = 10.0, WORTH_A_WORKER_US
-"""The same of tasks that are no longer than it takes to submit them: one worker keeps up with their
-caller, and a second one that is woken for half of a batch costs more than it does."""
+"""Tasks shorter than _QUICK_US take no longer than their submission, so one worker keeps up with
+the caller. They are dispatched in larger ranges, because waking a second worker would cost more
+than it saves."""
 _FAR_RUN_US = WORKER_BACKLOG_US / 2
-"""Work that is worth one to another node, where it costs all processes together 1 ms."""
+"""The least work for a RUN to a remote worker, which costs all processes together 1 ms."""
 STARTING, IDLE, RUNNING, LEASED = "STARTING", "IDLE", "RUNNING", "LEASED"
 TRIAL, ALONE = "TRIAL", "ALONE"
-"""How carefully a task is placed: one of its function at a time, or with nobody beside it."""
+"""The throttles of a scheduling key: one task of the function at a time, or no other task on the
+node."""
 
 
 class Shape:
-    """What a task needs of a worker: resources held while it runs, its environment, and where.
+    """The requirements of a task. Tasks with equal keys share a queue and can share a worker.
 
     Args:
-        amounts: units by name.
-        env: of the worker.
-        where: on which nodes.
-        was_lost: it has run before, and what came of it is lost. It goes ahead of others, and has
-            room beside tasks that wait, since these may wait for it.
-        care: TRIAL until it is known what its function needs (auto_resources.py), ALONE where it
-            was stopped since memory ran short (oom_policy.py), else "".
+        amounts: the units by resource name that a running task holds.
+        env: the worker's environment.
+        where: the placement constraints.
+        is_recovery: the task has run before and its result was lost. It has priority, and may
+            overcommit the resources of blocked tasks, which may be waiting for it.
+        throttle: TRIAL until the function's usage has been measured (auto_resources.py), ALONE
+            after an OOM kill (oom_policy.py), and otherwise "".
     """
 
     __slots__ = ("_hash", "_key", "amounts", "care", "env", "was_lost", "where")
@@ -76,15 +79,12 @@ class Shape:
         self._hash = hash(self._key)
 
     def at(self, where: Where) -> Shape:
-        """Return the same for other nodes."""
         return Shape(self.amounts, self.env, where, was_lost=self.was_lost, care=self.care)
 
     def lost(self) -> Shape:
-        """Return the same of what was lost."""
         return Shape(self.amounts, self.env, self.where, was_lost=True, care=self.care)
 
     def alone(self) -> Shape:
-        """Return the same of what is to run with nobody beside it."""
         return Shape(self.amounts, self.env, self.where, was_lost=self.was_lost, care=ALONE)
 
     def __hash__(self) -> int:
@@ -98,7 +98,7 @@ class Shape:
 
 
 class TaskClass:
-    """A client's function with its options."""
+    """A client's function with its options and its measured duration."""
 
     __slots__ = (
         "client",
@@ -123,37 +123,39 @@ class TaskClass:
         self.spec = spec = TaskSpec(*row)
         self.name = spec.name
         self.has_names = spec.has_task_names
-        """Each of its tasks has a name of its own, and their workers make their events."""
+        """Each task has its own name, so the workers record the events."""
         self.max_calls = spec.max_calls
         self.runs_once = spec.max_retries == 0
-        """With max_retries=0 none of its tasks may begin twice."""
+        """With max_retries=0, no task may start twice."""
         self.speculates = spec.speculate and not self.runs_once and spec.returns >= 0
-        """Its stragglers get a second run: never a generator, whose items are heard one by one."""
+        """Stragglers get a speculative attempt. Generators never do, because the caller receives
+        their items one by one."""
         self.learns: tuple[str, ...] = tuple(spec.auto_resources)
-        """Resources of which it is to have as much as its runs use."""
+        """The resources that are sized automatically."""
         self.where = where = read_where(spec.where)
         amounts = where.amounts(read_request(spec.resources))
         self.shape = Shape(amounts, tuple(sorted(spec.env_vars.items())), where)
         self.estimate_us = float(TASK_ESTIMATE_US)
         self.has_run = False
-        """The estimate is more than a guess."""
+        """The estimate is based on a measurement."""
         self.least_us = float("inf")
-        """What one takes that has its CPU for itself: a low mean of late."""
+        """The recent minimum of the mean duration. It approximates the duration on an uncontended
+        CPU."""
 
     def is_quick(self, count: int) -> bool:
-        """Whether so many of its tasks are no more than a worker is given ahead."""
-        # On busy CPUs the estimate grows with what others do: the least that one takes counts.
+        """Return whether this many tasks fit into the pipeline of one worker."""
+        # Use the minimum, because on busy CPUs the estimate grows with the other load.
         return count * self.least_us < WORKER_BACKLOG_US and self.estimate_us < SHORT_US
 
     def worth_a_run(self, *, is_near: bool) -> int:
-        """Return how many of its tasks a worker gets at least where there are as many."""
+        """Return the smallest number of tasks that is worth a RUN message."""
         if not self.has_run:
             return 1
         least_us = _QUICK_RUN_US if self.estimate_us < _QUICK_US else _RUN_US
         return int((least_us if is_near else _FAR_RUN_US) / self.estimate_us)
 
     def observe(self, mean_us: float, count: int) -> None:
-        """Move the estimate towards a measured mean: fast down, fast up, by the sample's size."""
+        """Move the estimate towards a measured mean, with a weight that grows with the sample size."""
         self.has_run = True
         self.least_us = min(mean_us, self.least_us * 1.05)
         weight = min(0.5, 0.1 * count)
@@ -193,7 +195,7 @@ class Range:
     ) -> None:
         self.task_class = task_class
         self.shape = task_class.shape
-        """Of its class, or that with the node it was dealt to."""
+        """The key of the task class, or a variant of it, for example with an assigned node."""
         self.first = first
         self.count = count
         self.low = low
@@ -202,27 +204,28 @@ class Range:
         self.payload = payload
         self.retries = retries
         self.alone = False
-        """Handed out one at a time: its worker's death must be its own doing."""
+        """The tasks are dispatched one at a time, so that a crash can be blamed on the right task.
+        """
         self.crashes = 0
-        """How many workers in a row have died before they began the first of these tasks."""
+        """The number of consecutive workers that died before they started the first of these tasks.
+        """
         self.since = 0.0
-        """When its batch came, by the clock of the node's loop; 0: not known."""
+        """The event loop's time when the batch arrived, or 0 if unknown."""
         self.record = -1
-        """Where its batch is in the lineage of its job; -1: nowhere."""
+        """The position of the batch in its job's lineage log, or -1."""
         self.nested = False
-        """Submitted by a task, which may hold up a worker until these have run."""
+        """A task submitted the batch, and may block its worker until these tasks have run."""
 
     @property
     def is_again(self) -> bool:
-        """Whether it runs for objects that were lost, and not for who had submitted it."""
+        """Whether the tasks run for lineage reconstruction rather than for their submitter."""
         return self.mode > 1
 
     def name_of(self, item: int) -> str:
-        """Return the name of a task of its batch."""
         return self.by_name([item])[0][0]
 
     def by_name(self, items: Sequence[int]) -> list[tuple[str, Sequence[int]]]:
-        """Return these tasks of its batch, in parts that have one name."""
+        """Group items of the batch by task name."""
         name = self.task_class.name
         if not self.task_class.has_names:
             return [(name, items)]
@@ -230,11 +233,11 @@ class Range:
         return [(task_name(calls, item) or name, [item]) for item in items]
 
     def head(self, high: int) -> Range:
-        """Return [low, high) as a range of its own."""
+        """Return [self.low, high) as a new range."""
         return self._part(self.low, high)
 
     def tail(self, low: int) -> Range:
-        """Return [low, self.high) as a range of its own."""
+        """Return [low, self.high) as a new range."""
         return self._part(low, self.high)
 
     def _part(self, low: int, high: int) -> Range:
@@ -257,7 +260,9 @@ class Range:
         return part
 
     def holds(self, client: bytes, first: int, item: int) -> bool:
-        """Return whether this task is in the range, and its client's to cancel."""
+        """Return whether the range contains a task. Reconstructions never match, so they cannot be
+        cancelled.
+        """
         return (
             not self.is_again
             and self.task_class.client == client
@@ -266,7 +271,7 @@ class Range:
         )
 
     def without(self, items: list[int]) -> list[Range]:
-        """Return the parts between these items, which are sorted and of this range."""
+        """Return the parts of the range between these items, which must be sorted and in the range."""
         bounds = [self.low - 1, *items, self.high]
         return [self._part(low + 1, high) for low, high in pairwise(bounds) if low + 1 < high]
 
@@ -276,9 +281,10 @@ class Range:
 
 
 class Withdrawn(Range):
-    """What a worker that is being killed has, and nobody runs again: its caller is gone, say.
+    """A dispatched range that must not be retried, for example because its caller has died.
 
-    It keeps its place among the others: where the worker had come to it, those before it have run.
+    It keeps its position among the worker's ranges: if the worker had reached it, the earlier
+    ranges have finished.
     """
 
     __slots__ = ()
@@ -296,35 +302,35 @@ class Withdrawn(Range):
         )
 
     def holds(self, client: bytes, first: int, item: int) -> bool:
-        """Return False: there is nothing left to cancel."""
+        """Return False, because nothing is left to cancel."""
         return False
 
 
 Task = tuple[bytes, int, int]
-"""Its caller, the number of its batch, and which item of that it is."""
+"""Identifies a task: its client, the first task number of its batch, and its index in the batch."""
 
 
 def without(ranges: Iterable[Range], task: Task) -> list[Range]:
-    """Return ranges less one task."""
-    left: list[Range] = []
+    """Return the ranges without one task."""
+    remaining: list[Range] = []
     _client, _first, item = task
     for work in ranges:
-        left += work.without([item]) if work.holds(*task) else [work]
-    return left
+        remaining += work.without([item]) if work.holds(*task) else [work]
+    return remaining
 
 
 @define
 class Superseded:
-    """A run that has lost its task to another one."""
+    """An attempt that must be aborted in favor of the task's other attempt."""
 
     task: Task
     since: float
     is_second: bool
-    """It was the second run: its time counts as such."""
+    """This was the speculative attempt, so its time counts against the budget."""
 
 
 class WorkerState:
-    """One worker process as the scheduler sees it."""
+    """The scheduler's view of one worker process."""
 
     __slots__ = (
         "backlog_us",
@@ -362,46 +368,48 @@ class WorkerState:
         self.env = env
         self.state = STARTING
         self.pooled = True
-        """False once it hosts an actor: it never runs tasks again."""
+        """False if the worker is dedicated to an actor or leased to another node."""
         self.takes_notes = False
-        """Whether its death leaves word of what had begun: see zray/store/at_most_once.py."""
+        """Whether the worker logs the tasks that it starts (zray/store/at_most_once.py)."""
         self.shape: Shape | None = None
         self.grant: Grant | None = None
         self.outstanding: deque[Range] = deque()
         self.ended: deque[list[Any]] = deque(maxlen=_ENDED_MAX)
-        """[client, first, low, high] of what it has run last. As long as it lives the outcomes are
-        on their way to the client, who may not have read them yet."""
+        """[client, first, low, high] of the recently finished ranges. While the worker is alive,
+        their results will reach the client, which may not have read them yet."""
         self.backlog_us = 0.0
         self.known: set[tuple[bytes, int]] = set()
         self.calls: dict[tuple[bytes, int], int] = {}
-        """How often it was given each function that has max_calls."""
+        """The number of dispatched tasks of each task class that has max_calls."""
         self.retiring = False
-        """It has had its max_calls of one: it ends when it has run them."""
+        """The worker exits after its current tasks, for example because it has reached max_calls.
+        """
         self.blocked = False
         self.reclaiming = False
         self.reclaiming_since = 0.0
         self.refused_at = -1.0
-        """When it had nothing to give back."""
+        """The last time that work stealing found no task to take."""
         self.blocked_at = 0.0
         self.blameless = False
-        """It is being ended on purpose: none of its tasks crashed it."""
+        """The worker is being ended on purpose, so no task is blamed for its death."""
         self.ended_for = ""
-        """Why its node has stopped it, for want of memory: its task runs again alone."""
+        """The reason why the OOM policy killed the worker, or "". Its task is retried in isolation.
+        """
         self.superseded: Superseded | None = None
-        """What of its tasks has ended elsewhere, and is about to stop here."""
+        """The attempt that this worker has been told to abort."""
         self.lessee: bytes | None = None
         self.recalled = False
         self.gpu_ids: tuple[str, ...] = ()
-        """Of a borrowed worker: what its node gave it."""
+        """The GPUs that the grantor has assigned to a remote worker."""
         self.lender: bytes | None = None
-        """The node it belongs to, where that is another one: its resources are counted there."""
+        """For a remote worker, the node that it runs on and that accounts for its resources."""
         self.lease = 0
-        """Of the leases given so far, which one this is."""
+        """The sequence number of the worker's lease, used to find the oldest lease."""
         self.reported = 0.0
         self.idle_since = 0.0
 
     def has_ended(self, work: Range, low: int, high: int) -> None:
-        """It has run these items of a range, and has sent what came of them."""
+        """Record that the worker has run these items and sent their results."""
         ended, client = self.ended, work.task_class.client
         if ended:
             last_client, last_first, last_low, last_high = ended[-1]
@@ -411,17 +419,17 @@ class WorkerState:
         ended.append([client, work.first, low, high])
 
     def gets_alone(self, work: Range) -> bool:
-        """Whether tasks of a range are handed to this worker one at a time."""
+        """Return whether this worker gets the tasks of a range one at a time."""
         return work.alone or (work.task_class.runs_once and not self.takes_notes)
 
     def runs(self, task: Task) -> bool:
-        """Whether a task is here, and somebody is to hear what becomes of it."""
+        """Return whether this worker has a task and will report its outcome."""
         if self.superseded is not None and self.superseded.task == task:
             return False
         return any(work.holds(*task) for work in self.outstanding)
 
     def forgive(self, client: bytes, first: int, item: int) -> None:
-        """It is about to be killed for a task, which must not run again."""
+        """Withdraw a task that the worker is about to be killed for, so that it is not retried."""
         self.blameless = True
         for at, work in enumerate(self.outstanding):
             if work.holds(client, first, item):
@@ -433,7 +441,7 @@ class WorkerState:
                 return
 
     def ranges(self) -> list[Range]:
-        """Return what it has, without what is superseded."""
+        """Return the outstanding ranges without a superseded task."""
         if self.superseded is None:
             return list(self.outstanding)
         return without(self.outstanding, self.superseded.task)
@@ -441,7 +449,7 @@ class WorkerState:
 
 @define
 class Claim:
-    """An actor's need for a worker (or for room in a shared one) and resources."""
+    """An actor's request for resources and for a worker, or for a place in a shared worker."""
 
     actor: bytes
     placement: dict[str, int]
@@ -450,18 +458,18 @@ class Claim:
     shared_host: bytes | None = None
     where: Where = ANYWHERE
     is_loan: bool = False
-    """Another node's need: `actor` is the loan's name."""
+    """The request comes from another node. `actor` is then only a unique name."""
     was_lost: bool = False
-    """As that of a Shape."""
+    """See SchedulingKey."""
     is_again: bool = False
-    """It had a worker before: it does not give way to tasks."""
+    """The actor is restarting, so it does not yield to queued tasks."""
     turn: int = 0
-    """Until `TaskQueues.begun` is that, tasks go first."""
+    """The request yields to queued tasks until `TaskQueues.start_count` reaches this value."""
 
 
 @define
 class Run:
-    """Send this part of a batch to a worker; ``introduce`` the class it does not know yet."""
+    """Send a range to a worker. With ``introduce``, include the task class, which is new to it."""
 
     worker: bytes
     work: Range
@@ -473,27 +481,27 @@ class Run:
 
 @define
 class Look:
-    """Say how much CPU time a worker of this node has used: RunningTimes.looked()."""
+    """Read a local worker's CPU time and pass it to TaskDurations.on_cpu_sample()."""
 
     worker: bytes
 
 
 @define
 class Suspect:
-    """A worker does not answer: seize() what it has not begun if it has been stopped."""
+    """Check an unresponsive worker. If it is stopped, call Scheduler.steal_from_stopped()."""
 
     worker: bytes
 
 
 @define
 class Granted:
-    """Answer a LEASE."""
+    """Reply to a LEASE. `worker` is None for a refusal."""
 
     client: bytes
     class_number: int
     worker: bytes | None
     recalled: bool
-    """Others wait for it: the lease is for a turn."""
+    """Other clients or tasks wait for the worker, so the lease lasts for one turn only."""
 
 
 @define
@@ -506,7 +514,7 @@ class Fork:
 
 @define
 class Kill:
-    """End a worker, whatever it is at."""
+    """Kill a worker, whatever it is running."""
 
     worker: bytes
     reason: str
@@ -514,7 +522,7 @@ class Kill:
 
 @define
 class Fail:
-    """End items of a batch: their retries are used up."""
+    """Fail items of a batch that have no retries left."""
 
     client: bytes
     first: int
@@ -522,25 +530,25 @@ class Fail:
     name: str
     reason: str
     is_again: bool = False
-    """They ran for lost objects: their submitter is not told."""
+    """The tasks ran for lineage reconstruction, so their submitter is not notified."""
     lacks_memory: bool = False
-    """There is too little of it, though nothing ran beside them."""
+    """Memory ran out although no other task was running."""
 
 
 @define
 class Claimed:
-    """A claim is served: the worker is the actor's, or in_host: its share of one is."""
+    """Give an actor a worker or, with `in_shared_worker`, resources within a shared worker."""
 
     actor: bytes
     worker: bytes
     grant: Grant | None
-    """None: the worker is another node's, which counts what it holds."""
+    """None for a remote worker, whose own node accounts for its resources."""
     in_host: bool = False
 
 
 @define
 class Cancelled:
-    """These items of a range were cancelled before they ran: tell their submitter."""
+    """Tell the submitter that these items of a range were cancelled before they ran."""
 
     work: Range
     items: list[int]
@@ -548,25 +556,25 @@ class Cancelled:
 
 @define
 class Borrow:
-    """Ask another node for a worker."""
+    """Request a worker from another node."""
 
     node: bytes
     request: int
     placement: dict[str, int]
-    """What must be free there."""
+    """The resources that must be free on that node."""
     resources: dict[str, int]
-    """What the worker holds while it is ours."""
+    """The resources that the worker holds during the lease."""
     env: Environment
     for_actor: bool
     patient: bool
-    """We can't do it here, nor can others: it may wait there for its turn."""
+    """The work cannot run on this node, so the request may wait for its turn at the grantor."""
     was_lost: bool = False
-    """As that of a Shape."""
+    """See SchedulingKey."""
 
 
 @define
 class GiveBack:
-    """A borrowed worker is not needed any more; spent: nor is it good for anything else."""
+    """Return a remote worker to its node. If `spent`, the worker must exit."""
 
     worker: bytes
     lender: bytes
@@ -575,7 +583,7 @@ class GiveBack:
 
 @define
 class Lend:
-    """Answer a BORROW; worker None: there is none to spare."""
+    """Reply to another node's worker request. `worker` is None for a refusal."""
 
     node: bytes
     request: int
@@ -585,14 +593,14 @@ class Lend:
 
 @define
 class MoveActors:
-    """The node of a borrowed worker is leaving: what lives there may live elsewhere."""
+    """Restart a remote worker's actors on another node, because the worker's node is draining."""
 
     worker: bytes
 
 
 @define
 class LoanLost:
-    """Tell the borrower that a worker of ours has died, perhaps stopped for want of memory."""
+    """Tell the requester that a granted worker has died, possibly killed by the OOM policy."""
 
     node: bytes
     worker: bytes
@@ -602,14 +610,14 @@ class LoanLost:
 
 @define
 class Offer:
-    """Tell a node that waits that workers are free here."""
+    """Tell a node with queued work that this node has free workers."""
 
     node: bytes
 
 
 @define
 class Unschedulable:
-    """End items of a batch: they ask for a node or a placement group that is not there."""
+    """Fail items of a batch that require a node or a placement group that does not exist."""
 
     client: bytes
     first: int
@@ -617,19 +625,19 @@ class Unschedulable:
     name: str
     reason: str
     group: bytes = b""
-    """Of the placement group that is gone, where that is the reason."""
+    """The removed placement group, if that is the reason."""
     is_again: bool = False
-    """They were to run for lost objects: their submitter is not told."""
+    """The tasks were to run for lineage reconstruction, so their submitter is not notified."""
 
 
 @define
 class ClaimRefused:
-    """End an actor: it asks for a node or a placement group that is not there."""
+    """Fail an actor that requires a node or a placement group that does not exist."""
 
     actor: bytes
     reason: str
     group: bytes = b""
-    """Of the placement group that is gone, where that is the reason."""
+    """The removed placement group, if that is the reason."""
 
 
 Command = (

@@ -1,8 +1,9 @@
-"""Work taken back from workers that do not get to it.
+"""Work stealing: takes unstarted tasks away from a worker that will not reach them soon.
 
-What    A worker gets several tasks ahead. Where one of them turns out long, where the worker waits
-        in get, is stopped, or its own node wants it back, what it has not begun goes to others.
-Never   takes a task that has begun, unless it may run twice.
+Tasks are pipelined, so a worker has several at a time. If its current task turns out to be long or
+blocks, if the worker is stopped, or if its grantor revokes it, the scheduler requeues the tasks
+that it has not started. The worker itself says which those are (RECLAIM, RECLAIMED). Only a stopped
+worker cannot be asked; it loses just the tasks that may run twice.
 """
 
 from __future__ import annotations
@@ -18,25 +19,25 @@ from .state import Books
 from .types import LEASED, Range, Shape, Suspect, Withdrawn, WorkerState
 
 _STUCK_S = 0.005
-"""A worker that has not reported for this long is inside a task longer than its estimate."""
+"""A worker that has not reported for this long is in a task that takes longer than estimated."""
 _FAR_STUCK_S = 2 * _STUCK_S
-"""The same of a borrowed one: its reports wait for company, and pass two nodes."""
+"""The same limit for a remote worker, whose reports are coalesced and pass through two nodes."""
 LONG_STUCK_S = 4 * _STUCK_S
-"""Then it gets nothing new, and other nodes are asked to help."""
+"""After this long the worker gets no new tasks, and its tasks may be stolen for other nodes."""
 _PAUSE_MAX_S = 1.0
-"""A worker that had nothing to give back is asked again after this at the latest."""
+"""The longest backoff after an attempt to steal that found no task."""
 
 
 class Rebalancing:
-    """What is being taken back at one node."""
+    """The work stealing of one node."""
 
-    def __init__(self, books: Books, places: Places) -> None:
-        self._books = books
-        self._places = places
+    def __init__(self, state: Books, feasibility: Places) -> None:
+        self._books = state
+        self._places = feasibility
 
     @property
     def needs_tick(self) -> bool:
-        """Whether a worker has tasks behind its running one while others could run them."""
+        """Whether any worker has tasks queued behind its current one."""
         return any(
             len(worker.outstanding) > 1
             or (worker.outstanding and worker.outstanding[0].high - worker.outstanding[0].low > 1)
@@ -45,13 +46,12 @@ class Rebalancing:
         )
 
     def run(self, now: float) -> None:
-        """Take tasks back from workers that don't get to them while resources are free."""
-        books = self._books
-        for shape, workers in books.running.items():
-            queue_is_empty = not books.queues.counts.get(shape)
+        """Steal tasks from stuck or overloaded workers if other resources are free to run them."""
+        state = self._books
+        for key, workers in state.running.items():
+            queue_is_empty = not state.queues.counts.get(key)
             spare = queue_is_empty and (
-                self._places.fits_here(shape)
-                or any(_is_free(worker) for worker in workers.values())
+                self._places.fits_here(key) or any(_is_free(worker) for worker in workers.values())
             )
             for worker in workers.values():
                 waiting = _behind(worker)
@@ -63,8 +63,8 @@ class Rebalancing:
                 if _had_nothing(worker, now):
                     continue
                 if worker.blocked:
-                    # What it has kept had not reached it when it was asked. What it waits for may
-                    # be behind one of these, so nobody else would ever ask.
+                    # These tasks had not reached the worker when it was last asked. It may be
+                    # blocked on one of them, and then no other event would free them.
                     self.reclaim(worker, None)
                     continue
                 stuck = now - worker.reported > (
@@ -72,19 +72,19 @@ class Rebalancing:
                 )
                 if spare and (stuck or worker.backlog_us > WORKER_BACKLOG_US):
                     self.reclaim(worker, None if stuck else waiting // 2)
-                elif queue_is_empty and self._others_could_help(shape, worker, now):
+                elif queue_is_empty and self._others_could_help(key, worker, now):
                     self.reclaim(worker, None)
 
-    def _others_could_help(self, shape: Shape, worker: WorkerState, now: float) -> bool:
+    def _others_could_help(self, key: Shape, worker: WorkerState, now: float) -> bool:
         return now - worker.reported > LONG_STUCK_S and (
-            self._places.has_room_elsewhere(shape, now) or self._lease_could_end(shape)
+            self._places.has_room_elsewhere(key, now) or self._lease_could_end(key)
         )
 
-    def _lease_could_end(self, shape: Shape) -> bool:
-        """Return whether a worker is lent to a client who would give it back for the queue."""
+    def _lease_could_end(self, key: Shape) -> bool:
+        """Return whether a leased worker could be revoked to run tasks with this key."""
         return (
-            not shape.where.group
-            and self._places.may_run_here(shape.where, shape.amounts)
+            not key.where.group
+            and self._places.may_run_here(key.where, key.amounts)
             and any(
                 worker.state == LEASED and not worker.blocked
                 for worker in self._books.workers.values()
@@ -97,55 +97,57 @@ class Rebalancing:
             self._books.commands.append(Suspect(worker.process))
 
     def reclaim(self, worker: WorkerState, count: int | None) -> None:
-        """Ask a worker for what it has not begun; None: all."""
+        """Ask a worker to give up `count` unstarted tasks, or all of them if `count` is None."""
         worker.reclaiming = True
         worker.reclaiming_since = self._books.now
         self._books.commands.tell(worker.process, messages.RECLAIM, count)
 
     def reclaim_rest(self, worker: WorkerState) -> None:
-        """The same of all that is behind the task it runs, where there is any."""
+        """Ask a worker to give up all tasks behind its current one, if it has any."""
         if _behind(worker) >= 1:
             self.reclaim(worker, None)
 
     def blocked(self, worker: WorkerState) -> None:
-        """The task it runs waits: what is behind it goes to others."""
+        """Steal the tasks behind a task that has blocked."""
         worker.blocked_at = self._books.now
         self.reclaim_rest(worker)
 
     def seize(self, worker: WorkerState) -> list[Range]:
-        """A worker has been stopped (SIGSTOP, a debugger): others run what it has not begun.
+        """Take the unstarted tasks of a stopped worker (SIGSTOP, a debugger) without asking it.
 
-        It runs them as well if it goes on, so only those are seized that may run twice. Returns
-        them, the last one first.
+        The worker runs them too if it resumes, so only retriable tasks are taken. Returns the
+        ranges in reverse order.
         """
-        seized: list[Range] = []
-        kept: deque[Range] = deque()
+        stolen: list[Range] = []
+        remaining: deque[Range] = deque()
         for position, work in reversed(list(enumerate(worker.outstanding))):
-            begun = 1 if position == 0 else 0
-            if work.retries == 0 or work.high - work.low <= begun:
-                kept.appendleft(work)
+            started = 1 if position == 0 else 0
+            if work.retries == 0 or work.high - work.low <= started:
+                remaining.appendleft(work)
                 continue
-            seized.append(work.tail(work.low + begun))
-            if begun:
+            stolen.append(work.tail(work.low + started))
+            if started:
                 work.high = work.low + 1
-                kept.appendleft(work)
-        worker.outstanding = kept
-        return seized
+                remaining.appendleft(work)
+        worker.outstanding = remaining
+        return stolen
 
     def given_back(self, worker: WorkerState, rows: list[list[Any]]) -> list[Range]:
-        """Take what the worker says it has not begun off its account, the last one first."""
+        """Remove the ranges that a worker has given up from its state. Return them in reverse
+        order.
+        """
         worker.reclaiming = False
         if not rows:
             worker.refused_at = self._books.now
-        found: list[Range] = []
+        stolen: list[Range] = []
         for client, first, low, high in reversed(rows):
             work = _range_of(worker, client, first, low, high)
             if work is not None:
-                found.append(self._take(worker, work, low, high))
-        return found
+                stolen.append(self._take(worker, work, low, high))
+        return stolen
 
     def _take(self, worker: WorkerState, work: Range, low: int, high: int) -> Range:
-        back = work.tail(low)
+        stolen = work.tail(low)
         work.high = low
         if work.low >= work.high:
             worker.outstanding.remove(work)
@@ -154,19 +156,20 @@ class Rebalancing:
         if task_class.max_calls:
             worker.calls[task_class.key] -= high - low
             worker.retiring = False
-        return back
+        return stolen
 
 
 def _behind(worker: WorkerState) -> int:
-    """Return how many tasks wait behind the one that a worker runs; -1 where it runs none."""
+    """Return the number of tasks behind a worker's current task, or -1 if it has no task."""
     return sum(work.high - work.low for work in worker.outstanding) - 1
 
 
 def _had_nothing(worker: WorkerState, now: float) -> bool:
-    """Whether it gave nothing back, and has not been silent for twice as long since.
+    """Return whether the last attempt to steal found nothing and the next one is not due yet.
 
-    Its tasks are on their way to it, or word of their end is on its way here: both may take long,
-    and a question with each of our wakes would keep both processes busy.
+    The worker's tasks or its report are then in transit, which may take long, and asking in every
+    event loop iteration would keep both processes busy. The next attempt is due when the worker's
+    silence has doubled.
     """
     since = max(worker.reported, worker.blocked_at)
     silent_s = worker.refused_at - since
@@ -174,12 +177,12 @@ def _had_nothing(worker: WorkerState, now: float) -> bool:
 
 
 def _range_of(worker: WorkerState, client: bytes, first: int, low: int, high: int) -> Range | None:
-    """Return what a worker has in our account that ends with these items.
+    """Return the worker's outstanding range that ends with these items.
 
-    It may have a task twice, in ranges of other bounds. Then the one that is just these items is
-    meant: to take them off another would leave something that no worker ever reports of.
+    A worker may have a task twice, in ranges with different bounds. An exact match then wins:
+    cutting the items from the other range would leave a remainder that no worker ever reports.
     """
-    found = None
+    candidate = None
     for work in worker.outstanding:
         if (
             work.first == first
@@ -190,12 +193,12 @@ def _range_of(worker: WorkerState, client: bytes, first: int, low: int, high: in
         ):
             if work.low == low:
                 return work
-            found = found or work
-    return found
+            candidate = candidate or work
+    return candidate
 
 
 def _is_free(worker: WorkerState) -> bool:
-    """Whether it is a borrowed worker that waits for work."""
+    """Return whether this is a remote worker that waits for work."""
     return (
         worker.lender is not None
         and not worker.outstanding

@@ -1,11 +1,15 @@
-"""Worker leases: a client that works synchronously has a worker, and its tasks pass no queue.
+"""The node's side of worker leases, by which a client sends tasks directly to a worker.
 
-What    A client asks; it gets an idle worker, or waits for one that somebody else has, or
-        is refused where no lease could end for it: then its tasks go through the queue. Queue and
-        waiting clients take turns, so that neither starves. Who has a lease that others wait for
-        keeps it for a turn of a few milliseconds (zray/session/worker_leases.py): giving it back
-        after each task would cost every task two messages and two wake-ups more.
-Never   takes a worker from its lessee by itself: it asks for it.
+A client that asks for a lease gets an idle worker or waits for a leased one. If no lease could end
+in its favor, it is refused, and its tasks go through the queues. The queues and the waiting clients
+take turns, so neither starves.
+
+The node never takes a leased worker away; it asks the lessee to return it. The lessee then keeps
+the worker for a turn of a few milliseconds (zray/session/worker_leases.py), because returning it
+after each task would cost every task two more messages and two more wakeups.
+
+Tasks with a GPU, a placement constraint, max_calls or automatic resources get no lease, because the
+node must see each of them.
 """
 
 from __future__ import annotations
@@ -23,40 +27,42 @@ from .types import LEASED, RUNNING, Granted, TaskClass, WorkerState
 
 
 class WorkerLeases:
-    """Who has which worker, and who waits for one."""
+    """The leased workers of one node, and the clients that wait for a lease."""
 
-    def __init__(self, books: Books) -> None:
-        self._books = books
+    def __init__(self, state: Books) -> None:
+        self._books = state
         self.waiting: deque[TaskClass] = deque()
-        """In the order asked; only while somebody has a lease."""
+        """The lease requests in arrival order. A request waits only while a worker will be free
+        soon."""
         self.goes_first = False
-        """The next worker that is free is for who waits here, not for the queue."""
+        """The next free worker goes to a waiting client rather than to the queues."""
         self._given = 0
         self._is_awaited = False
-        """The queue has asked for a lease back: if its task is long another one may end sooner."""
+        """A lease has been revoked for the queues. If its task is long, another lease may end
+        sooner."""
 
     def ask(self, client: bytes, class_number: int) -> None:
-        """LEASE: grant an idle worker, wait for one, or refuse."""
-        books = self._books
-        task_class = books.classes.get((client, class_number))
+        """Handle LEASE: grant an idle worker, queue the request, or refuse it."""
+        state = self._books
+        task_class = state.classes.get((client, class_number))
         if (
             task_class is None
             or task_class.max_calls
             or task_class.learns
-            or books.has_claims
+            or state.has_claims
             or names_devices(task_class.shape.amounts)
             or task_class.shape.where is not ANYWHERE
         ):
-            books.commands.append(Granted(client, class_number, None, False))
+            state.commands.append(Granted(client, class_number, None, False))
             return
-        if any(worker.lessee == client for worker in books.workers.values()):
+        if any(worker.lessee == client for worker in state.workers.values()):
             self._grant_another(task_class)
             return
         self.waiting.append(task_class)
         self.serve()
 
     def _grant_another(self, task_class: TaskClass) -> None:
-        """Answer a client that has a worker: an idle one that nobody waits for, or none."""
+        """Grant an additional lease only if a worker is idle and no other client waits."""
         worker = None if self.waiting else self._idle_for(task_class)
         if worker is None:
             self._books.commands.append(Granted(*task_class.key, None, False))
@@ -64,25 +70,23 @@ class WorkerLeases:
             self._grant(task_class, worker)
 
     def _idle_for(self, task_class: TaskClass) -> WorkerState | None:
-        books, shape = self._books, task_class.shape
-        has_room = books.resources.fits(shape.amounts) and not books.is_short
-        return books.take_idle(shape.env) if has_room else None
+        state, key = self._books, task_class.shape
+        fits = state.resources.fits(key.amounts) and not state.is_short
+        return state.take_idle(key.env) if fits else None
 
     def has(self, client: bytes, process: bytes) -> bool:
-        """Return whether this client has a lease of this worker."""
         worker = self._books.workers.get(process)
         return worker is not None and worker.state == LEASED and worker.lessee == client
 
     def client_died(self, client: bytes) -> None:
-        """Nobody waits for it any more."""
         self.waiting = deque(each for each in self.waiting if each.client != client)
 
     def serve(self) -> None:
-        """Grant what can be granted; who can't be helped by any lease's end is refused."""
+        """Grant leases to waiting clients. Refuse them if no worker will be free soon."""
         if not self.waiting:
             return
-        books = self._books
-        if books.has_claims:
+        state = self._books
+        if state.has_claims:
             self._refuse()
             return
         while self.waiting:
@@ -93,25 +97,27 @@ class WorkerLeases:
             self.waiting.popleft()
             self._grant(task_class, worker)
             if self.goes_first:
-                self.goes_first = False  # Now the queue; what that can't use is for us again.
+                # The queues go next. The waiting clients get any workers that are left.
+                self.goes_first = False
                 return
         if self.waiting and not self._recall_for_waiting() and not self._is_free_soon():
             self._refuse()
 
     def _grant(self, task_class: TaskClass, worker: WorkerState) -> None:
-        books = self._books
-        worker.grant = books.resources.acquire(task_class.shape.amounts)
+        state = self._books
+        worker.grant = state.resources.acquire(task_class.shape.amounts)
         worker.state = LEASED
         worker.lessee = task_class.client
         self._given += 1
         worker.lease = self._given
         worker.recalled = len(self.waiting) > self._recalled()
-        books.commands.append(Granted(*task_class.key, worker.process, worker.recalled))
+        state.commands.append(Granted(*task_class.key, worker.process, worker.recalled))
 
     def _recalled(self) -> int:
-        """Count the leases whose end is asked for and gives back a CPU.
+        """Count the revoked leases whose end will free a CPU.
 
-        A task that waits has lent its CPU, and may wait for the very tasks that wait for a lease.
+        A blocked task does not count: it has already released its CPU, and may depend on the very
+        tasks that wait for a lease.
         """
         return sum(
             worker.recalled and worker.state == LEASED and not worker.blocked
@@ -119,22 +125,24 @@ class WorkerLeases:
         )
 
     def _recall_for_waiting(self) -> bool:
-        """One recall for each that waits; False: there is no lease that could end for them."""
-        books = self._books
-        recalled = self._recalled()
-        while recalled < len(self.waiting) and self.recall():
-            recalled += 1
+        """Revoke one lease for each waiting client. Return False if no worker will become free."""
+        state = self._books
+        revoked = self._recalled()
+        while revoked < len(self.waiting) and self.recall():
+            revoked += 1
         head = self.waiting[0].shape
-        if books.resources.fits(head.amounts):
-            # What it lacks is a process: the queue forks one.
-            return bool(books.forking.get(() if is_plain(head.env) else head.env))
-        return recalled > 0
+        if state.resources.fits(head.amounts):
+            # Only a process is missing, and dispatch from the queues will fork one.
+            return bool(state.forking.get(() if is_plain(head.env) else head.env))
+        return revoked > 0
 
     def _is_free_soon(self) -> bool:
-        """Whether workers run tasks of the queue, and none for longer than a turn.
+        """Return whether some workers run queued tasks, and none has done so for longer than a
+        turn.
 
-        Else sixteen callers would send each other to the queue, where each task costs a switch to
-        another job's worker: a quarter of the calls, and some callers with next to none.
+        Without this test, sixteen callers would push each other into the queues, where each task
+        costs a switch to another job's worker. Throughput would fall to a quarter, and some callers
+        would starve.
         """
         now = self._books.now
         busy = [
@@ -148,15 +156,17 @@ class WorkerLeases:
 
     @property
     def needs_tick(self) -> bool:
-        """Whether somebody waits for a lease whose task may turn out to be long."""
+        """Whether a client or the queues wait for a lease whose task may turn out to be long."""
         return bool(self.waiting) or (self._is_awaited and self._books.queues.task_count > 0)
 
     def recall_for_queue(self) -> None:
-        """Ask for one lease back; called again, for the next one, where that did not help."""
+        """Revoke one lease for the queues. If that does not help, the next call revokes another."""
         self._is_awaited = self.recall()
 
     def recall(self) -> bool:
-        """Ask for the oldest lease back that is not asked for yet; False: there is none."""
+        """Revoke the oldest lease that is neither revoked nor blocked. Return False if there is
+        none.
+        """
         oldest: WorkerState | None = None
         for worker in self._books.workers.values():
             if (
@@ -174,11 +184,13 @@ class WorkerLeases:
         return True
 
     def _refuse(self) -> None:
-        """Their tasks go through the queue."""
+        """Refuse all waiting clients. Their tasks then go through the queues."""
         for task_class in self.waiting:
             self._books.commands.append(Granted(*task_class.key, None, False))
         self.waiting.clear()
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
-        assert not (self.waiting and self._books.has_claims), "a lease is waited for beside actors"
+        """Raise AssertionError if an invariant is broken."""
+        assert not (self.waiting and self._books.has_claims), (
+            "a client waits for a lease while actors wait"
+        )

@@ -1,8 +1,7 @@
-"""Workers for actors, and for other nodes: who gets one of those that are idle, and who one more.
+"""Assigns whole workers to actors and to other nodes.
 
-What    A claim waits in the books until a worker and its resources are free here. Where no worker
-        is idle, so many are forked as claims could be served.
-Never   hands out tasks.
+A request waits until a worker and its resources are free on this node. If no worker is idle, one is
+forked for each request that could otherwise be served.
 """
 
 from __future__ import annotations
@@ -17,95 +16,97 @@ from .types import RUNNING, Claim, Claimed
 
 
 class Claims:
-    """Those of one node.
+    """Serves the worker requests in the scheduler's state.
 
     Args:
-        books: in which they wait.
-        places: say what fits here.
-        lending: has those of other nodes.
-        fork: called with an environment, and how many workers to fork for it.
+        remote_grants: receives the workers that are assigned to other nodes.
+        fork: called with an environment and the number of workers to fork for it.
     """
 
     def __init__(
         self,
-        books: Books,
-        places: Places,
+        state: Books,
+        feasibility: Places,
         *,
         lending: Lending,
         fork: Callable[[Environment, int], None],
     ) -> None:
-        self._books = books
-        self._places = places
+        self._books = state
+        self._places = feasibility
         self._lending = lending
         self._fork = fork
 
-    def add(self, claim: Claim) -> None:
-        """An actor needs a worker: after the tasks that wait for one, as far as there is room now.
+    def add(self, request: Claim) -> None:
+        """Queue an actor's request behind the queued tasks that could start now.
 
-        It keeps what it holds, and they might wait for that for ever. One that comes back has its
-        place before them: its callers wait.
+        An actor keeps its resources, so those tasks might otherwise wait forever. A restarting
+        actor does not yield to them, because its callers are waiting.
         """
-        if not claim.is_again:
-            claim.turn = self._books.queues.begun + self._count_before(claim)
-        self._books.claims.append(claim)
+        if not request.is_again:
+            request.turn = self._books.queues.begun + self._count_before(request)
+        self._books.claims.append(request)
 
     def serve(self) -> None:
-        """Serve those that can be served, each once."""
-        books, waiting, room = self._books, self._books.claims, self._places.room
+        """Make one pass over the requests, and serve those that fit."""
+        state, waiting, admission = self._books, self._books.claims, self._places.room
         for _ in range(len(waiting)):
-            claim = waiting.popleft()
-            if not self._places.claim_fits_here(claim) or self._gives_way(claim):
-                waiting.append(claim)
+            request = waiting.popleft()
+            if not self._places.claim_fits_here(request) or self._gives_way(request):
+                waiting.append(request)
                 continue
-            if claim.shared_host is not None:
-                grant = room.take(claim.resources, was_lost=False)
+            if request.shared_host is not None:
+                grant = admission.take(request.resources, was_lost=False)
                 assert grant is not None
-                books.commands.append(Claimed(claim.actor, claim.shared_host, grant, in_host=True))
+                state.commands.append(
+                    Claimed(request.actor, request.shared_host, grant, in_host=True)
+                )
                 continue
-            worker = books.take_idle(claim.env)
+            worker = state.take_idle(request.env)
             if worker is None:
-                waiting.append(claim)
+                waiting.append(request)
                 continue
-            grant = room.take(claim.resources, was_lost=claim.was_lost)
+            grant = admission.take(request.resources, was_lost=request.was_lost)
             worker.state = RUNNING
             worker.pooled = False
-            worker.reported = books.now
+            worker.reported = state.now
             worker.grant = grant
             assert grant is not None
-            if claim.is_loan:
-                self._lending.lend(claim, worker.process, grant)
+            if request.is_loan:
+                self._lending.lend(request, worker.process, grant)
             else:
-                books.commands.append(Claimed(claim.actor, worker.process, grant))
+                state.commands.append(Claimed(request.actor, worker.process, grant))
         self._fork_for_those_left()
 
-    def _gives_way(self, claim: Claim) -> bool:
-        """Return whether a task still goes first that was there before."""
-        return self._books.queues.begun < claim.turn and self._count_before(claim) > 0
+    def _gives_way(self, request: Claim) -> bool:
+        """Return whether a task that was queued before the request still goes first."""
+        return self._books.queues.begun < request.turn and self._count_before(request) > 0
 
-    def _count_before(self, claim: Claim) -> int:
-        """Return how many of the queued tasks may begin now, and find no room beside this actor."""
+    def _count_before(self, request: Claim) -> int:
+        """Return the number of queued tasks that could start now but would not fit next to this
+        actor.
+        """
         queues = self._books.queues
-        waiting = queues.shapes_waiting() if claim.resources else ()
+        waiting = queues.shapes_waiting() if request.resources else ()
         if not waiting:
             return 0
         free, before = self._books.resources.offered, 0
-        for shape in waiting:
-            both = [name for name in claim.resources if shape.amounts.get(name)]
-            if not both or not self._places.fits_here(shape):
+        for key in waiting:
+            contended = [name for name in request.resources if key.amounts.get(name)]
+            if not contended or not self._places.fits_here(key):
                 continue
-            room = min(free.get(name, 0) // shape.amounts[name] for name in both)
-            count = min(queues.counts[shape], room)
-            left = {name: free.get(name, 0) - count * shape.amounts[name] for name in both}
-            if any(left[name] < claim.resources[name] for name in both):
+            capacity = min(free.get(name, 0) // key.amounts[name] for name in contended)
+            count = min(queues.counts[key], capacity)
+            left = {name: free.get(name, 0) - count * key.amounts[name] for name in contended}
+            if any(left[name] < request.resources[name] for name in contended):
                 before += count
         return before
 
     def _fork_for_those_left(self) -> None:
-        books = self._books
-        wanted: dict[Environment, int] = {}
-        for claim in books.claims:
-            if claim.shared_host is None and self._places.claim_fits_here(claim):
-                env = () if is_plain(claim.env) else claim.env
-                wanted[env] = wanted.get(env, 0) + 1
-        for env, count in wanted.items():
-            self._fork(env, count - books.forking.get(env, 0))
+        state = self._books
+        counts: dict[Environment, int] = {}
+        for request in state.claims:
+            if request.shared_host is None and self._places.claim_fits_here(request):
+                env = () if is_plain(request.env) else request.env
+                counts[env] = counts.get(env, 0) + 1
+        for env, count in counts.items():
+            self._fork(env, count - state.forking.get(env, 0))
