@@ -1,44 +1,47 @@
-"""The node process and the tables of the GCS, imported as zray.brokers.
+"""The node process and the GCS process, imported as zray.brokers.
 
-What    Everything that runs in a node: it takes calls in, places them, and keeps the books.
-Never   imports zray.actors, the client or user code; unpickles a byte of a user's value.
-Spec    docs/explanation/architecture.md.
+A node schedules tasks, manages actors and objects, and talks to the other nodes. It never imports
+zray.actors, the client or user code, and never unpickles a user's value.
 
-The machines import each other and zray.protocol, and nothing that has a clock or a socket.
+Decisions are made by pure state machines (sans-IO), which import only each other and zray.protocol.
+An I/O layer feeds them events and carries out their commands, so tests can run a whole cluster on a
+simulated clock. Start with node.py, which has the event loop, and handlers/, which maps each
+message to the code that handles it.
+
+Packages:
+    actor_manager/     the actor life cycle: placement, restarts, leases and fencing
+    failover/          takes over a dead node's actors and lineage; recovers lost objects
+    gcs/               the Global Control Store: the cluster's tables and their server process
+    gcs_client/        this node's session with the GCS, and its view of the tables
+    handlers/          dispatches messages and commands, and cleans up after dead processes
+    lineage/           the node's local tables, and the lineage log with its replication
+    objects/           reference counting, the object store, spilling, lineage reconstruction
+    peers/             cluster membership, validation of peer messages, and the message relay
+    placement_groups/  reserves resource bundles on several nodes by two-phase commit
+    processes/         local drivers and workers: fork, handshake, messages, output
+    raft/              the Raft consensus algorithm, which replicates the GCS
+    resources/         resource accounting, the load table, and node selection
+    scheduling/        the task scheduler: queues, spillback, work stealing, worker leases
+    state_api/         queries about the running system: status, state, health, deadlocks
+    storage/           on-disk storage: LMDB, the write-ahead log, and append-only logs
+    telemetry/         events, metrics and task statistics
+    transfer/          moves objects between nodes in chunks
 
 Files (P = pure state machine, S = does I/O):
-
-    actor_manager/
-    failover/
-    gcs/
-    gcs_client/
-    handlers/
-    lineage/
-    objects/
-    peers/
-    placement_groups/
-    processes/
-    raft/
-    resources/
-    scheduling/
-    state_api/
-    storage/
-    telemetry/
-    transfer/
-    node.py            S  the order of one wake: messages in, machines, commands out
-    memory_monitor.py  S  how much memory is left, and which worker has it
-    cluster.py         S  the links to other nodes, and what follows when one is lost
-    gcs_service.py     S  where the GCS is, the session with it, the process beside this node
-    interfaces.py         the parts of a node by name, for those functions
-    io_ports.py           what of a node reaches out of its process, by name
-    local_replica.py        S  whether this node has the cluster's tables; starts that process
-    draining.py        S  a node that is to leave without anybody's loss
-    restart.py         S  a node that was declared dead comes back as another one
-    node_process.py    S  start, report and end of the process around it
-    __main__.py        S  argument parsing; starts the node
+    node.py            S  assembles the node and runs its event loop
+    cluster.py         S  the node's links to other nodes, and its reaction when one is lost
+    gcs_service.py     S  finds the GCS leader and opens the node's session with it
+    local_replica.py   S  starts a GCS process on a node that is to have a replica
+    memory_monitor.py  S  samples free memory and worker sizes for the OOM policy
+    draining.py        S  drains a node, so that it can leave without any loss
+    restart.py         S  restarts a node that was declared dead, under a new id
+    node_process.py    S  opens the node's sockets and files, reports readiness, cleans up
+    interfaces.py         the protocols through which handlers see Node and Cluster
+    io_ports.py           the I/O resources that are injected into Node and Cluster
+    __main__.py        S  the entry point of the node process and the GCS process
 """
 
-# A user's own folder "brokers" must never meet this one, and loading one file under two
-# names would give every class in it a twin that isinstance does not recognise.
+# This package must not be confused with a user's own "brokers". Loading its files under two names
+# would also create a second copy of every class, which isinstance() would not recognize.
 if __name__ != "zray.brokers":
-    raise ImportError(f"import zray.brokers, not {__name__}: this folder is part of zray")
+    raise ImportError(f"import zray.brokers, not {__name__}: this directory is part of zray")

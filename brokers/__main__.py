@@ -1,8 +1,9 @@
-"""Start a node process: ``python -m zray.brokers node --dir DIR --ready-fd N --settings JSON``.
+"""The entry point of the node process and of the GCS process.
 
-What    Reads the arguments, takes the directory for this process, and runs the node; or the GCS of
-        a cluster: ``python -m zray.brokers gcs --dir DIR --ready-fd N --bind ENDPOINT``.
-Never   is run by hand: users run zray-node.
+zray starts these itself; users run zray-node.
+
+    python -m zray.brokers node --dir DIR --ready-fd N --settings JSON
+    python -m zray.brokers gcs --dir DIR --ready-fd N --bind ENDPOINT
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from .restart import begin, let_signals_in
 
 
 def main() -> int:
-    """Run the process that the arguments name; returns its exit status."""
+    """Run the process that the arguments select, and return its exit status."""
     parser = argparse.ArgumentParser(prog="python -m zray.brokers")
     parser.add_argument("what", choices=["node", "gcs"])
     parser.add_argument("--dir", required=True)
@@ -51,7 +52,7 @@ def main() -> int:
             life_fd=arguments.life_fd,
             address=arguments.address,
             local_node=arguments.node,
-            begins=arguments.begin or not arguments.address,  # Nobody could take it in.
+            begins=arguments.begin or not arguments.address,  # Without an address it cannot join.
         )
     let_signals_in()
     from .processes.hash_seed import zygote_environment
@@ -62,8 +63,8 @@ def main() -> int:
     try:
         lock = _hold(arguments.dir, arguments.lock_fd)
         for path in node_directory.dead_files(arguments.dir):
-            os.unlink(path)  # Of a node that was killed here.
-        # First: it imports for 0.2 s, and so does the node.
+            os.unlink(path)  # Left by a node that was killed.
+        # Start the zygote first, so that its 0.2 s of imports overlap with the node's.
         environment = zygote_environment(arguments.dir, cluster)
         zygote = Zygote(arguments.dir, environment) if runs_work else NoZygote()
     except (errors.NodeStartError, OSError) as error:
@@ -71,18 +72,18 @@ def main() -> int:
         return 1
     from .node_process import serve
 
-    status, next_life = serve(arguments.dir, arguments.settings, arguments.ready_fd, zygote)
+    status, restart_settings = serve(arguments.dir, arguments.settings, arguments.ready_fd, zygote)
     sys.stdout.flush()
     sys.stderr.flush()
-    if next_life is not None:
-        begin(arguments.dir, next_life, lock)
-    os.close(lock)  # The last act: who waits for the lock finds all else done.
-    # Freeing ten thousand records one by one would keep whoever waits for our end: 0.15 s.
+    if restart_settings is not None:
+        begin(arguments.dir, restart_settings, lock)
+    os.close(lock)  # Last, so that the next holder of the lock finds everything else finished.
+    # Skip interpreter cleanup. Freeing ten thousand records one by one would take 0.15 s.
     os._exit(status)
 
 
 def _hold(directory: str, lock: int | None) -> int:
-    """Take the directory, unless a former life of this process has it."""
+    """Lock the directory, unless the lock was inherited across a restart."""
     if lock is None:
         return node_directory.hold(directory)
     os.set_inheritable(lock, False)

@@ -1,10 +1,12 @@
-"""This node among others: its links, and what it does there for its own processes.
+"""The part of a node that deals with other nodes.
 
-What    Cluster holds the link inbox and the links, knows who is there, and carries: what processes
-        of two nodes say to each other, work for borrowed workers, holds of foreign objects.
-        The rules per message are in brokers/handlers/peer_messages.py.
-Never   decides where work goes (brokers/scheduling/spillback.py) or who holds what
-        (brokers/objects/directory.py).
+Cluster assembles the components that exist only in a cluster, owns the peer links, performs the
+handshake (LINK_HELLO), and notifies every component when a node joins or is lost. The message
+handlers are in brokers/handlers/peer_messages.py.
+
+A lost link is not a death; only the GCS declares a node dead. But messages may have been lost with
+the link, so both sides discard their shared state and start again. Each LINK_HELLO says how often
+the sender has lost each node, which lets the receiver notice a loss that it has not seen itself.
 """
 
 from __future__ import annotations
@@ -61,30 +63,29 @@ if TYPE_CHECKING:
 
 _BATCH_BYTES = 4 << 20
 _MESSAGE_BYTES = 4096
-"""Of the batch that a message takes at least: what it costs to handle one."""
+"""The fixed share of a batch that each message is charged, for the cost of handling it."""
 _LOST_NODES_MAX = 16
 _ENDED_JOBS_MAX = 256
-"""Jobs of this node whose end a node is told of that joins."""
+"""The number of this node's ended jobs that are announced to a joining node."""
 _PAUSED_S = 0.002
-"""Nothing tells that a link has room again for who waits for it."""
-_BEHIND_S = 0.02  # Between two looks at processes that do not keep up.
+"""The polling interval while a sender is paused. No event signals that a link has drained."""
+_BEHIND_S = 0.02  # The polling interval while a local process is behind.
 
 
 class Cluster:
-    """The other nodes, seen from this one.
+    """One node's view of the cluster, and its components for working with other nodes.
 
     Args:
-        node: whose loop this is a part of.
-        ways: to the others.
-        leases: until when actors may run here, for the zygote.
-        keys: of the cluster's members; None: on this machine only.
-        key_role: of the key that this node shows.
+        io: the sockets and threads for talking to other nodes.
+        leases: the shared table of lease expiries that the zygote enforces.
+        keys: the cluster's keys, or None if the cluster is confined to this host.
+        key_role: the role of the key that this node presents.
     """
 
     def __init__(
         self,
         node: NodeParts,
-        ways: Ways,
+        io: Ways,
         leases: LeaseTable,
         *,
         keys: ClusterKeys | None = None,
@@ -96,16 +97,16 @@ class Cluster:
         self.membership = Membership(node.process)
         node.scheduler.borrowing.is_cut_off = self.membership.is_on_its_way
         self.gcs: GcsConnection | None = None
-        """None where the cluster has no GCS process, or this node does not know it yet."""
+        """None if the cluster has no GCS, or this node does not know of it yet."""
         self.gcs_relay: GcsRelay | None = None
-        """Where a GCS process is beside this node: in the head, and in other voters."""
+        """Set if this node runs a GCS process: on the head and on other voters."""
         self._ended_jobs: deque[str] = deque(maxlen=_ENDED_JOBS_MAX)
         self.losses: Counter[bytes] = Counter()
-        """How often each node was lost: one that we greet after that has to begin anew with us."""
+        """The number of times that the link to each node was lost. It is sent in LINK_HELLO."""
         self.lost_nodes: deque[LostNode] = deque(maxlen=_LOST_NODES_MAX)
-        """The last few, for who asks what is wrong."""
-        self.context = ways.context
-        self.inbox, self.links, self.deliveries = ways.inbox, ways.links, ways.deliveries
+        """The most recently lost nodes, for diagnostics."""
+        self.context = io.context
+        self.inbox, self.links, self.deliveries = io.inbox, io.links, io.deliveries
         self.members = Members(self.links, node.loop)
         self.cluster_gcs = ClusterGcs(self)
         self.successors = Successors(self.membership, self.members, self.cluster_gcs.head)
@@ -122,19 +123,19 @@ class Cluster:
             directory=node.objects,
             store=node.store,
             perform=partial(perform_objects, node),
-            bulk=ways.bulk,
-            address=ways.bulk_address,
+            bulk=io.bulk,
+            address=io.bulk_address,
             role=self.role,
         )
         self.members.fence = self.objects_elsewhere
         self.inherited_actors = InheritedActors(self, self.members, self.membership)
         self._set_up_work(leases)
-        takeovers = self.objects_elsewhere.takeovers
-        self.inherited = InheritedLineage(node, self.lineage, takeovers.open)
-        takeovers.on_gathered = self.inherited.gathered
-        takeovers.head = self.cluster_gcs.head
+        ownership_transfer = self.objects_elsewhere.takeovers
+        self.inherited = InheritedLineage(node, self.lineage, ownership_transfer.open)
+        ownership_transfer.on_gathered = self.inherited.gathered
+        ownership_transfer.head = self.cluster_gcs.head
         node.objects.copies.keeper = self.inherited_actors.keeper
-        takeovers.successor = self.inherited_actors.successor
+        ownership_transfer.successor = self.inherited_actors.successor
         self.draining = Draining(
             node.process,
             self.members,
@@ -150,10 +151,10 @@ class Cluster:
         self.refused = 0
         node.post.elsewhere = self
         self.has_more = True
-        """Whether the inbox may have a message, or something here waits for serve()."""
+        """Whether the inbox may have a message, or other work waits for serve()."""
 
     def _set_up_relays(self) -> None:
-        """Make what says who may speak to whom, and passes it on."""
+        """Create the components that authorize and relay messages."""
         node = self.node
         self.relays = Relays(
             node.process,
@@ -170,7 +171,7 @@ class Cluster:
         )
 
     def _set_up_work(self, leases: LeaseTable) -> None:
-        """Make what this node does for others, and they for it."""
+        """Create the components for running work across nodes."""
         node, is_node = self.node, self.role is Role.NODE
         self.hosting = Hosting(
             node.process,
@@ -203,7 +204,7 @@ class Cluster:
             relays=self.relays,
             loop=node.loop,
             path=os.path.join(node.directory, "copies"),
-            # What a driver's node has submitted is of no use to anybody when it is gone.
+            # The lineage of a remote driver's node is useless once that node is gone.
             copies=node.settings.get("lineage_copies", LINEAGE_COPIES) if is_node else 0,
         )
         self.code = CodeElsewhere(
@@ -231,7 +232,7 @@ class Cluster:
         self._set_up_journals()
 
     def _set_up_journals(self) -> None:
-        """Make what copies the journals of actors, and removes those of dead ones."""
+        """Create the components that replicate journals and delete those of dead actors."""
         node = self.node
         self.journals = Journals(
             node.process,
@@ -267,7 +268,7 @@ class Cluster:
 
     @property
     def due_s(self) -> float:
-        """In how many seconds serve() wants to be called, whatever is readable."""
+        """The number of seconds until serve() is due, even if nothing becomes readable."""
         if self.has_more or self.members.overflowed or self.inherited.has_more:
             return 0.0
         due = _PAUSED_S if self.relays.paused else min(self.loans.due_s, self.hosting.due_s)
@@ -279,7 +280,7 @@ class Cluster:
         return due if self.gcs_relay is None else min(due, self.gcs_relay.due_s)
 
     def serve(self) -> None:
-        """Handle what other nodes have sent."""
+        """Handle link events and the messages of other nodes."""
         self.hosting.serve()
         self.objects_elsewhere.serve()
         self.inherited.serve()
@@ -304,9 +305,9 @@ class Cluster:
         if self.early_words.ready:
             self.early_words.hear(partial(handle, self))
         while self.members.overflowed:
-            identity = self.members.overflowed.pop()
-            if identity in self.members:
-                self.lost(identity, "it does not read what it is sent")
+            peer = self.members.overflowed.pop()
+            if peer in self.members:
+                self.lost(peer, "it does not read what it is sent")
 
     def _take_messages(self) -> None:
         nbytes = 0
@@ -322,7 +323,10 @@ class Cluster:
             self._departed(self.inbox.departed.popleft())
 
     def carry(self) -> None:
-        """Hand over what has come for processes; anything else stirs the node."""
+        """Handle incoming messages for as long as they only need relaying.
+
+        Any other work marks the loop as dirty, which makes the node run a full iteration.
+        """
         node, inbox, nbytes = self.node, self.inbox, 0
         while self.has_more and nbytes < _BATCH_BYTES:
             received = inbox.arrived()
@@ -338,7 +342,7 @@ class Cluster:
             self.has_more = node.loop.stirred = True
 
     def after_wake(self) -> None:
-        """What waits here may run elsewhere; what is free here others may use."""
+        """Run spillback, report the load, and flush the messages that this iteration has queued."""
         load = self.loans.after_wake()
         if self.gcs is not None:
             if load is not None:
@@ -348,7 +352,7 @@ class Cluster:
         self.lineage.serve()
 
     def sweep(self) -> None:
-        """A few times a second."""
+        """Do the periodic work. Called twice a second."""
         self.roster.sweep()
         self.cluster_gcs.sweep()
         self.deliveries.retry()
@@ -359,16 +363,17 @@ class Cluster:
         self.refusals.sweep()
         self.draining.sweep()
         self._journal_collector.sweep(self.node.loop.now)
-        # Each remote driver is a node that comes and goes, and a dead one never greets again.
+        # Remote drivers come and go as nodes, so drop the counts of dead ones, which never
+        # reconnect.
         for lost in [each for each in self.losses if self.membership.is_dead(each)]:
             del self.losses[lost]
 
-    # -- who is there ----------------------------------------------------------------------------
+    # -- membership ------------------------------------------------------------------------------
 
     def obey_membership(self) -> None:
-        """Do what follows when the GCS says who is alive, or does not answer for too long."""
+        """Carry out the commands of the membership state machine."""
         membership = self.membership
-        inherited: list[bytes] = []
+        dead_nodes: list[bytes] = []
         while membership.commands:
             command = membership.commands.pop(0)
             if isinstance(command, Dial):
@@ -379,52 +384,55 @@ class Cluster:
             elif isinstance(command, Lost):
                 self.lost(command.node, command.reason)
             elif isinstance(command, Inherit):
-                inherited.append(command.node)
+                dead_nodes.append(command.node)
             elif isinstance(command, End):
-                anew = self.node.begins_anew = not self.node.embedded  # That is a driver's part.
-                end_life(self.node.loop, command.reason, begins_anew=anew)
+                # An embedded node just ends.
+                will_restart = self.node.begins_anew = not self.node.embedded
+                end_life(self.node.loop, command.reason, begins_anew=will_restart)
         if membership.own in membership.living and membership.is_whole:
             self.lineage.met_all()
-        if inherited:
-            self._inherit(inherited)
+        if dead_nodes:
+            self._inherit(dead_nodes)
         self.objects_elsewhere.takeovers.look()
 
-    def _inherit(self, homes: list[bytes]) -> None:
-        """The GCS has named this node the successor of dead ones, whose lineage it keeps."""
-        for home in homes:
-            print(f"this node is the successor of node {home.hex()}, which is dead", flush=True)
-            self.inherited_actors.inherit(home)
-        self.inherited_actors.open()  # Who asks before all are here hears that there are none.
+    def _inherit(self, dead_nodes: list[bytes]) -> None:
+        """Start the failover of dead nodes whose successor this node is."""
+        for dead_node in dead_nodes:
+            print(
+                f"this node is the successor of node {dead_node.hex()}, which is dead", flush=True
+            )
+            self.inherited_actors.inherit(dead_node)
+        self.inherited_actors.open()  # Not earlier, or a query would miss some actors.
         self.objects_elsewhere.takeovers.inherit()
 
     def _catch_up(self, done: Callable[[], None]) -> bool:
-        """Call back when the table of nodes is here as it is now; False: there is no GCS."""
+        """Call back once the node table is up to date. Return False if there is no GCS."""
         if self.gcs is not None:
             self.gcs.session.catch_up("nodes", b"", done)
         return self.gcs is not None
 
     @property
     def is_settled(self) -> bool:
-        """Whether what is shared is found from here, or nobody lets us in."""
+        """Whether joining has finished, either successfully or with a rejection."""
         if self.refusals.by_address:
             return True
-        enrolment = self.cluster_gcs.enrolment
-        if enrolment is not None and enrolment.is_pending:
+        registration = self.cluster_gcs.enrolment
+        if registration is not None and registration.is_pending:
             return False  # The operator may rely on this node's vote as soon as it has started.
         if self.gcs is not None:
-            # A client has nobody but the others: it waits until it sees all of them.
+            # A client runs nothing itself, so it waits until it has links to all nodes.
             return self.gcs.is_joined and (self.role is Role.NODE or self.membership.is_whole)
         return not self.members.joining
 
     def dial(self, address: str) -> None:
-        """Join whoever listens at an address."""
+        """Connect to the node at an address and start the handshake."""
         link = address.encode()
         self.members.joining[link] = address
         self.links.connect(link, address, self.roster.expected_at(address))
         self.greet(link)
 
     def dial_again(self, address: str) -> None:
-        """Reach a node that is alive, unless that is under way, or no key of it counts any more."""
+        """Dial an address unless that is already in progress. A revoked key counts as a rejection."""
         link = address.encode()
         if link in self.members.joining and self.links.knows(link):
             return
@@ -435,13 +443,12 @@ class Cluster:
             self.refusals.refused_us(link, str(error))
 
     def stop_dialling(self, address: str) -> None:
-        """Whom we have tried to reach there is dead."""
         link = address.encode()
         if self.members.joining.pop(link, None) is not None:
             self.links.drop(link)
 
     def greet(self, peer: bytes, answers: str = "") -> None:
-        """Say who we are."""
+        """Send LINK_HELLO on a link."""
         node = self.node
         details = {
             "node": node.process,
@@ -463,20 +470,23 @@ class Cluster:
         self.links.send(peer, frames.pack(peer_messages.LINK_HELLO, details))
 
     def welcome(self, sender: Sender, details: dict[str, Any]) -> None:
-        """LINK_HELLO: somebody is there; we greet it back, and whom it knows."""
+        """Handle LINK_HELLO: admit the peer as a member, and reply unless this node dialled it.
+
+        Without a GCS, also dial the nodes that the peer knows.
+        """
         if "refused" in details:
             self.refusals.heard(details)
             return
-        identity, address = details["node"], details["address"]
-        if identity == self.node.process:
+        peer, address = details["node"], details["address"]
+        if peer == self.node.process:
             self.stop_dialling(details["to"])
             self.refusals.silent.discard(details["to"])
             return
         incarnation = details["incarnation"]
-        if identity != sender.peer:
+        if peer != sender.peer:
             raise errors.RemoteProtocolError("LINK_HELLO of another node")
         role = self.refusals.check_role(sender, details)
-        if not self.membership.admits(identity, incarnation):
+        if not self.membership.admits(peer, incarnation):
             if self.gcs_relay is not None:
                 self.gcs_relay.visited(sender, address, role)
             raise errors.RemoteProtocolError(
@@ -485,45 +495,45 @@ class Cluster:
         if details["gcs"] is not None and role is Role.NODE:
             self.cluster_gcs.greeted(address, details["gcs"])
         if self.gcs is not None:
-            self.gcs.met(identity, address)
-        known = self.members.get(identity)
+            self.gcs.met(peer, address)
+        known = self.members.get(peer)
         if known is not None and self._losses_in(details) <= self._losses_in(known.details):
             known.stream = sender.stream
             return
         if known is not None:
-            self.lost(identity, "it had lost this node, and is there again")
-        # We may have dialled it by another name than it is known by.
+            self.lost(peer, "it had lost this node, and is there again")
+        # This node may have dialled the peer by another address than it advertises.
         dialled = details["answers"].encode()
         link = dialled if dialled in self.members.joining else address.encode()
         if role is not Role.NODE and not self.links.is_connected(link):
-            self.stop_dialling(link.decode())  # Whom we wanted there would have a node's key.
+            self.stop_dialling(link.decode())  # The link was expecting a full node's key.
         if self.members.joining.pop(link, None) is None:
             self.links.connect(link, address, [sender.key] if sender.key else [])
             self.greet(link, details["to"])
         self.refusals.silent.discard(link.decode())
-        self.membership.linked_to(identity, incarnation, address)
-        self.members[identity] = member = Member(
-            identity, address, details, link, sender.stream, role, sender.key
+        self.membership.linked_to(peer, incarnation, address)
+        self.members[peer] = member = Member(
+            peer, address, details, link, sender.stream, role, sender.key
         )
         self.roster.joined(member)
         if self.gcs_relay is not None:
-            self.gcs_relay.welcomed(identity)
-        self.objects_elsewhere.node_joined(identity, details["bulk"], sender.key, role)
+            self.gcs_relay.welcomed(peer)
+        self.objects_elsewhere.node_joined(peer, details["bulk"], sender.key, role)
         if role is Role.NODE:
-            self.watchers.node_joined(identity)
-            self.loans.node_joined(identity, details["load"])
-            self.lineage.node_joined(identity)
-            self.journals.node_joined(identity)
-            self.inherited_actors.node_joined(identity)
-            for job in self._ended_jobs:  # A third node may have lent its workers for it before.
-                self.members.send(identity, peer_messages.JOB_ENDED, job)
-        print(f"{role} {identity.hex()} at {address} is there", flush=True)
-        for other, where in details["members"] if self.gcs is None else ():
+            self.watchers.node_joined(peer)
+            self.loans.node_joined(peer, details["load"])
+            self.lineage.node_joined(peer)
+            self.journals.node_joined(peer)
+            self.inherited_actors.node_joined(peer)
+            for job in self._ended_jobs:  # A third node may have leased its workers for the job.
+                self.members.send(peer, peer_messages.JOB_ENDED, job)
+        print(f"{role} {peer.hex()} at {address} is there", flush=True)
+        for other, other_address in details["members"] if self.gcs is None else ():
             if other != self.node.process and other not in self.members:
-                self.dial_again(where)
+                self.dial_again(other_address)
 
     def _losses_in(self, details: dict[str, Any]) -> int:
-        """Return how often who says this in LINK_HELLO had lost this node."""
+        """Return how often the sender of a LINK_HELLO has lost this node."""
         return int(dict(details["losses"]).get(self.node.process, 0))
 
     def _disconnected(self, link: bytes) -> None:
@@ -531,7 +541,7 @@ class Cluster:
             if member.link == link:
                 self.lost(member.node, "its connection ended")
         if link in self.members.joining:
-            self.greet(link)  # Who listens there from now on may be another one.
+            self.greet(link)  # A different node may listen at that address next.
 
     def _departed(self, sender: Sender) -> None:
         member = self.members.get(sender.peer)
@@ -540,70 +550,72 @@ class Cluster:
         elif self.gcs_relay is not None:
             self.gcs_relay.departed(sender)
 
-    def lost(self, identity: bytes, reason: str) -> None:
-        """A node is gone, and all its processes."""
-        if identity not in self.members:
+    def lost(self, peer: bytes, reason: str) -> None:
+        """Drop a member, and notify every component that the node and its processes are gone."""
+        if peer not in self.members:
             return
-        member = self.members.pop(identity)
+        member = self.members.pop(peer)
         self.links.drop(member.link)
         node = self.node
-        self.losses[identity] += 1
-        if member.role is Role.NODE:  # Drivers come and go.
-            row = LostNode(node.clock(), identity, reason, member.address, member.details)
+        self.losses[peer] += 1
+        if member.role is Role.NODE:  # The loss of a remote driver is routine.
+            row = LostNode(node.clock(), peer, reason, member.address, member.details)
             self.lost_nodes.append(row)
-        node.queries.node_lost(identity, reason)
+        node.queries.node_lost(peer, reason)
         if self.gcs_relay is not None:
-            self.gcs_relay.link_ended(identity, member.address)
-        self.membership.link_lost(identity, node.loop.now)
-        print(f"{member.role} {identity.hex()} is gone: {reason}", flush=True)
-        cause = f"its node {identity.hex()} is gone: {reason}"
-        for worker in node.scheduler.borrowing.node_lost(identity):
+            self.gcs_relay.link_ended(peer, member.address)
+        self.membership.link_lost(peer, node.loop.now)
+        print(f"{member.role} {peer.hex()} is gone: {reason}", flush=True)
+        cause = f"its node {peer.hex()} is gone: {reason}"
+        for worker in node.scheduler.borrowing.node_lost(peer):
             self.loans.worker_lost(worker, cause)
             self.hosting.borrowed_lost(worker)
         self.inherited_actors.adoptions.home_lost(member)
-        node.scheduler.pump()  # What had only preferred that node may begin here.
-        self.objects_elsewhere.node_lost(identity)
-        self.lineage.node_lost(identity)
-        self.refusals.gateways.forget(identity)
-        self.early_words.node_lost(identity)
-        self.draining.node_lost(identity)
-        self.watchers.node_lost(identity, cause)
-        self.actors_elsewhere.node_lost(identity)
+        node.scheduler.pump()  # Work that only preferred that node may now start here.
+        self.objects_elsewhere.node_lost(peer)
+        self.lineage.node_lost(peer)
+        self.refusals.gateways.forget(peer)
+        self.early_words.node_lost(peer)
+        self.draining.node_lost(peer)
+        self.watchers.node_lost(peer, cause)
+        self.actors_elsewhere.node_lost(peer)
         self.inherited_actors.look()
-        process_death.jobs_left(node, identity)
+        process_death.jobs_left(node, peer)
 
     # -- sending ---------------------------------------------------------------------------------
 
     def _end_unread(self, process: bytes) -> None:
-        """A process of ours does not read, and others' processes go on without end."""
+        """End a local process that does not read while remote processes keep sending to it."""
         kill_worker(self.node, process)
         self.node.process_gone(process, "it does not read what others send it")
 
     def to_process(self, peer: bytes, header: bytes, payloads: tuple[bytes, ...]) -> bool:
-        """What this node says to a process (or a node) that is not of it."""
-        home = node_of(peer)
-        if peer == home:
-            return self.members.send_header(home, header, payloads)
+        """Send a message to another node, or to one of its processes."""
+        destination_node = node_of(peer)
+        if peer == destination_node:
+            return self.members.send_header(destination_node, header, payloads)
         if peer in self.borrowed:
             return self.members.send(
-                home, peer_messages.TO_WORKER, peer, payloads=(header, *payloads)
+                destination_node, peer_messages.TO_WORKER, peer, payloads=(header, *payloads)
             )
         return self.relays.say(peer, (header, *payloads))
 
     def driver_left(self, job: str) -> None:
-        """A driver of ours is gone: workers elsewhere may have served it."""
+        """Announce the end of a local job to the other nodes, whose workers may have served it."""
         self._ended_jobs.append(job)
         for member in self.members.nodes:
             self.members.send(member.node, peer_messages.JOB_ENDED, job)
 
-    def process_left(self, identity: bytes) -> None:
-        """A process of ours is gone."""
-        self.deliveries.drop(identity)
-        self.hosting.worker_gone(identity)
-        self.watchers.process_left(identity)
+    def process_left(self, process_id: bytes) -> None:
+        """Clean up after a dead local process."""
+        self.deliveries.drop(process_id)
+        self.hosting.worker_gone(process_id)
+        self.watchers.process_left(process_id)
 
     def close(self, *, all_ended: bool) -> None:
-        """Leave; the head takes the GCS with it. all_ended: no worker of this node lives."""
+        """Leave the cluster and stop a local GCS process. `all_ended` means that no worker is
+        alive.
+        """
         self.hosting.close(all_ended=all_ended and self.role is Role.NODE)
         if self.gcs is not None:
             self.gcs.close()

@@ -1,11 +1,11 @@
-"""A node that is to leave without anybody's loss: what it lets go of, and what it waits for.
+"""Drains a node, so that it can leave the cluster without any loss.
 
-What    While it drains, a node takes no work, its own queue looks for workers elsewhere, what it
-        has lent comes back, actors that may restart move to other nodes, and what it keeps of
-        others' objects goes to their homes. When nothing is left that would be lost with it, it
-        ends, and its successor has its books. Where that does not happen in time it goes on as
-        before, or (force) ends all the same.
-Never   ends what somebody still needs, unless it was told to.
+A draining node accepts no work, spills its queued tasks to other nodes and revokes the workers that
+it has leased out. Actors that can restart move to other nodes. Objects that it stores for other
+nodes go to their owner nodes, and its own shared objects go to its successor.
+
+The node stops once nothing would be lost, and its successor takes over. If the timeout comes first,
+the node resumes normal operation, or with `force` stops anyway.
 """
 
 from __future__ import annotations
@@ -23,21 +23,14 @@ from .processes.registry import Processes
 from .scheduling.scheduler import Scheduler
 
 TOLD_S = 0.5
-"""What is waited for is told to the others this often."""
+"""The interval at which the remaining blockers are announced to the other nodes."""
 
 
 class Draining:
-    """The leaving of one node, and what it knows of that of others.
+    """The draining of this node, and its knowledge of other draining nodes.
 
     Args:
-        node: this one.
-        members: the other nodes.
-        objects: which of them have theirs here.
-        loop: of this node.
-        scheduler: who has borrowed its workers.
-        dispatcher: of its actors.
-        processes: those that are connected.
-        lives_on: whether an actor goes on under the successor of this node.
+        would_survive: returns whether this node's successor would take an actor over.
     """
 
     def __init__(
@@ -65,26 +58,24 @@ class Draining:
         self._told_at = 0.0
         self._told: list[str] | None = None
         self.others: dict[NodeId, list[str]] = {}
-        """Other nodes that are leaving, and what each waits for."""
+        """The other draining nodes, each with its blockers."""
 
     @property
     def waits_for(self) -> list[str] | None:
-        """What this node waits for; None: it is not leaving."""
+        """The blockers, or None if this node is not draining."""
         return None if self._until is None else self.blockers()
 
     @property
     def is_under_way(self) -> bool:
-        """Whether this node is leaving."""
         return self._until is not None
 
     # -- this node -------------------------------------------------------------------------------
 
     def begin(self, timeout_s: float, *, force: bool) -> None:
-        """DRAIN: leave, once nothing would be lost; again: with another limit.
+        """Handle DRAIN: start draining, or replace the timeout of a drain in progress.
 
         Args:
-            timeout_s: after this the node goes on as before.
-            force: after this it ends whatever is lost.
+            force: stop after the timeout even if something is lost, rather than cancel the drain.
         """
         print(f"this node is leaving, in {timeout_s:g} s at the latest", flush=True)
         self._until = self._loop.now + timeout_s
@@ -99,7 +90,7 @@ class Draining:
         self._tell(None)
 
     def sweep(self) -> None:
-        """A few times a second: go on leaving, if that is under way."""
+        """Advance a drain in progress. Called twice a second."""
         if self._until is None:
             return
         loop = self._loop
@@ -123,24 +114,24 @@ class Draining:
                 self._dispatcher.move(worker)
 
     def blockers(self) -> list[str]:
-        """Return what would be lost with this node, each with its number, for people."""
-        return [f"{what}: {count}" for what, count in self._blockers() if count]
+        """Describe and count everything that would be lost if this node stopped now."""
+        return [f"{description}: {count}" for description, count in self._blockers() if count]
 
     def _blockers(self) -> Iterator[tuple[str, int]]:
-        loans = list(self._scheduler.lending.lent.values())
+        leases = list(self._scheduler.lending.lent.values())
         lasting = [
             actor
-            for identity, actor in self._dispatcher.actors.items()
-            if (actor.details["detached"] or actor.survives_node) and not self._lives_on(identity)
+            for actor_id, actor in self._dispatcher.actors.items()
+            if (actor.details["detached"] or actor.survives_node) and not self._lives_on(actor_id)
         ]
         yield "drivers connected to it", len(self._processes.drivers)
         served = [each for each in self._dispatcher.actors.values() if each.is_served]
         yield "actors that those serve, until they close", len(served)
-        yield "lasting actors made there that have no other life", len(lasting)
-        stay = sum(loan.for_actor for loan in loans)
-        yield "actors of others that can't start again elsewhere", stay
-        yield "workers at work for others", sum(not loan.for_actor for loan in loans)
-        yield "objects on their way home", self._objects.kept_for_others
+        yield "long-lived actors created there that would not survive it", len(lasting)
+        pinned = sum(lease.for_actor for lease in leases)
+        yield "actors of other nodes that can't restart on another node", pinned
+        yield "workers leased to other nodes", sum(not lease.for_actor for lease in leases)
+        yield "objects on their way to their owner node", self._objects.kept_for_others
         yield "objects on their way to its successor", self._objects.at_risk
 
     def _tell(self, blockers: list[str] | None) -> None:
@@ -151,7 +142,7 @@ class Draining:
     # -- other nodes -----------------------------------------------------------------------------
 
     def told(self, node: NodeId, blockers: list[str] | None) -> None:
-        """LEAVING: another node is leaving, and waits for this; None: it stays."""
+        """Handle LEAVING: record another node's blockers. None means that its drain was cancelled."""
         if blockers is None:
             self.others.pop(node, None)
             self._objects.stays(node)
@@ -159,5 +150,4 @@ class Draining:
             self.others[node] = blockers
 
     def node_lost(self, node: NodeId) -> None:
-        """A node is gone."""
         self.others.pop(node, None)

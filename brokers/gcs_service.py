@@ -1,8 +1,8 @@
-"""The GCS of a cluster, as one of its nodes has it: the session, and the process beside the head.
+"""Connects a node to the cluster's GCS.
 
-What    ClusterGcs opens the session when this node hears where the GCS is, and gives the node the
-        tables that all share. When another voter leads it sends the session there, and tells all.
-Never   carries a frame (brokers/gcs_client/proxy.py), or decides who is a member.
+The node opens its session as soon as it learns where the GCS leader is, and uses the cluster's
+tables from then on. After a leader election it redirects the session. If the node runs a GCS
+process itself, it also proxies for that process and announces each new leader to the other nodes.
 """
 
 from __future__ import annotations
@@ -41,59 +41,58 @@ if TYPE_CHECKING:
 
 _LIST_S = 2.0
 _PEOPLE_S = 8.0
-"""What people ask of the GCS is answered by then, before they take this node for dead, which
-zray/launch/admin_client.py does after 10 s."""
+"""The timeout for an operator's request to the GCS. It must be below the 10 s after which
+zray/launch/admin_client.py considers this node dead."""
 
 
 class TablesKeeper(Protocol):
-    """What remembers whether this node is to have the cluster's tables, and sees to it."""
+    """Controls whether this node runs a replica of the GCS (local_replica.py)."""
 
     def remember(self, *, is_wanted: bool) -> None:
-        """Let the next start of this node know it."""
+        """Save the setting for the next start of this node."""
 
     def start(self) -> None:
-        """Start a GCS process, without waiting for it; process_started() is called."""
+        """Start a GCS process without waiting for it. This calls process_started()."""
 
 
 class ClusterGcs:
-    """What makes the session and the relay of a node.
+    """Creates and maintains a node's GCS session and GCS proxy.
 
     Args:
-        cluster: this node among others; its ``gcs`` and ``gcs_relay`` are set here.
+        cluster: the cluster, whose ``gcs`` and ``gcs_proxy`` this class sets.
     """
 
     def __init__(self, cluster: ClusterParts) -> None:
         self._cluster = cluster
         self.whereabouts = Whereabouts(cluster.inbox.address)
         self.enrolment: Enrolment | None = None
-        """Where a GCS process is beside this node."""
+        """Set if this node runs a GCS process."""
         self._departure: Departure | None = None
         self.key_list: KeyList | None = None
-        """Where the cluster has keys, and this is no driver's node."""
+        """Set on a full node of a cluster with keys."""
         self._remembered: list[str] = []
         self._followers: list[str] = []
-        """Where nodes are that have the tables and no vote."""
+        """The addresses of the learners, which replicate the tables without voting."""
         self._lists_at = 0.0
         self._awaited = ""
         """The last log line about the voters that this node waits for."""
         self.voters = VoterQuestions(
             partial(self._ask, timeout_s=_PEOPLE_S), self._address_of, self._tell
         )
-        """What people ask, and want, of those that share the tables."""
+        """Handles operators' requests about the voters."""
         self.keeper: TablesKeeper | None = None
-        """Starts a GCS process beside this node; None: it can't have one."""
+        """None if this node cannot run a GCS process."""
 
     def process_started(
         self, process: GcsProcess, peer: GcsPeer, prober: Prober, *, links: Links, begins: bool
     ) -> None:
-        """A GCS process runs beside this node: while it leads, others reach it by our links.
+        """Set up the proxy for a local GCS process, through which other nodes reach it.
 
         Args:
-            process: it.
-            peer: the way to it.
-            prober: finds out whether other nodes are gone.
-            links: for the ways to other such processes.
-            begins: it leads, unless it knows better.
+            peer: the connection to the process.
+            prober: checks whether other nodes are dead.
+            links: the links to the other GCS processes.
+            bootstraps: assume that the process is the leader until it reports otherwise.
         """
         cluster = self._cluster
         cluster.gcs_relay = GcsRelay(
@@ -129,19 +128,19 @@ class ClusterGcs:
         if begins:
             self._leads(0, self.whereabouts.own, [self.whereabouts.own])
 
-    # -- where it is -----------------------------------------------------------------------------
+    # -- leader discovery ------------------------------------------------------------------------
 
-    def greeted(self, address: str, place: list[Any]) -> None:
-        """A node has said in LINK_HELLO where it knows the GCS to be."""
-        self._heard(*place, of=address)
+    def greeted(self, address: str, location: list[Any]) -> None:
+        """Apply the GCS location that a node has sent in its LINK_HELLO."""
+        self._heard(*location, of=address)
 
     def told(self, sender: Sender, term: int, leader: str, voters: list[str]) -> None:
-        """GCS_AT: a node says where the GCS is now."""
+        """Handle GCS_LEADER: another node reports the current leader."""
         member = self._cluster.members.get(sender.peer)
         self._heard(term, leader, voters, of="" if member is None else member.address)
 
     def _leads(self, term: int, leader: str, voters: list[str]) -> None:
-        """The GCS process beside this node says who leads."""
+        """Apply the leader that the local GCS process reports."""
         self._heard(term, leader, voters, of=self.whereabouts.own)
 
     def _heard(self, term: int, leader: str, voters: list[str], *, of: str) -> None:
@@ -162,10 +161,10 @@ class ClusterGcs:
                 cluster.members.send(member.node, peer_messages.GCS_AT, *self.whereabouts.fields)
 
     def _use(self) -> None:
-        """Share the tables of the GCS from now on; who is there hears of it."""
+        """Open the GCS session, switch to the cluster's tables, and tell the linked nodes."""
         cluster = self._cluster
         print(f"the cluster's GCS is at {self.whereabouts.leader or 'no known node'}", flush=True)
-        node, relay = cluster.node, cluster.gcs_relay
+        node, proxy = cluster.node, cluster.gcs_relay
         cluster.gcs = GcsConnection(
             node.process,
             cluster.members,
@@ -174,7 +173,7 @@ class ClusterGcs:
             roster=cluster.roster,
             whereabouts=self.whereabouts,
             new_id=partial(node.random_bytes, 16),
-            send=None if relay is None else relay.send,
+            send=None if proxy is None else proxy.send,
             new_tables=self._new_tables,
             ask_to_join=self._ask_to_join,
             on_joined=self._joined,
@@ -215,11 +214,11 @@ class ClusterGcs:
             self._cluster.members.send(node, peer_messages.GCS_KEEP, is_wanted)
 
     def keep(self, by: NodeId, is_wanted: bool) -> None:
-        """GCS_KEEP: this node is to have the cluster's tables, or to have them no more."""
+        """Handle GCS_REPLICA: start or stop keeping a replica of the GCS on this node."""
         if self.keeper is None:
             return
-        what = "is to have the cluster's tables" if is_wanted else "is to have no tables any more"
-        print(f"this node {what}, as {by.hex()} says", flush=True)
+        change = "is to have the cluster's tables" if is_wanted else "is to have no tables any more"
+        print(f"this node {change}, as {by.hex()} says", flush=True)
         self.keeper.remember(is_wanted=is_wanted)
         if self.enrolment is not None:
             self.enrolment.want(is_wanted=is_wanted)
@@ -227,7 +226,7 @@ class ClusterGcs:
             self.keeper.start()
 
     def sweep(self) -> None:
-        """A few times a second."""
+        """Do the periodic work. Called twice a second."""
         gcs = self._cluster.gcs
         if gcs is not None:
             linked = {each.address for each in self._cluster.members.values()}
@@ -254,7 +253,7 @@ class ClusterGcs:
             self._remember(known)
 
     def _list_followers(self) -> None:
-        """Ask who has the tables without a vote: should this node's be lost, they are there."""
+        """On the leader's node, refresh the list of learners: their tables can replace lost ones."""
         now = self._cluster.node.loop.now
         if self._cluster.keys is None or not self.whereabouts.is_here or now < self._lists_at:
             return
@@ -265,11 +264,13 @@ class ClusterGcs:
                 members = map(VoterStatus._make, rows)
                 self._followers = [each.address for each in members if each.role == "learner"]
 
-        with contextlib.suppress(errors.GcsUnavailableError):  # With the next look.
+        with contextlib.suppress(errors.GcsUnavailableError):  # Retry with a later tick.
             self._ask(Command("VOTERS"), listed)
 
     def _remember(self, voters: list[str]) -> None:
-        """Write down for who starts later where else the GCS may lead; one place needs no list."""
+        """Save the addresses of the GCS replicas as seeds for later starts. One address needs no
+        list.
+        """
         keys = self._cluster.keys
         if keys is None or (len(voters) < 2 and not seed_addresses.recall(keys.directory)):
             return
@@ -279,19 +280,19 @@ class ClusterGcs:
             print(f"{keys.directory} can't have the voters' addresses: {error}", flush=True)
 
     def hands_over(self, *, for_good: bool) -> bool:
-        """Return whether this node, which is to end, stays until others have what it has.
+        """Return whether a stopping node must keep running to transfer its GCS leadership or vote.
 
         Args:
-            for_good: it is not only started again.
+            permanently: the node is leaving the cluster rather than just restarting.
         """
-        now, departure = self._cluster.node.loop.now, self._departure
+        now, handover = self._cluster.node.loop.now, self._departure
         is_joined = self._cluster.gcs is not None and self._cluster.gcs.is_joined
-        return departure is not None and is_joined and departure.goes_on(now, for_good=for_good)
+        return handover is not None and is_joined and handover.goes_on(now, for_good=for_good)
 
     # -- the session -----------------------------------------------------------------------------
 
     def _new_tables(self, session: GcsSession) -> GcsTables:
-        """Return the tables of the GCS as this node sees them."""
+        """Create this node's view of the cluster's tables."""
         cluster, node = self._cluster, self._cluster.node
         return GcsTables(
             node.process,
@@ -328,20 +329,20 @@ class ClusterGcs:
             self._join(session, done)
 
     def _join(self, session: GcsSession, done: Done) -> None:
-        """Tell the GCS who this node is, and have it taken in."""
-        inbox, node, relay = self._cluster.inbox, self._cluster.node, self._cluster.gcs_relay
+        """Send JOIN with this node's addresses, resources and labels."""
+        inbox, node, proxy = self._cluster.inbox, self._cluster.node, self._cluster.gcs_relay
         addresses = {
             "links": inbox.address,
             "directory": node.directory,
             "key": inbox.server_key.decode(),
         }
-        if relay is not None and relay.process.cluster:
-            addresses["cluster"] = relay.process.cluster
+        if proxy is not None and proxy.process.cluster:
+            addresses["cluster"] = proxy.process.cluster
 
         def answered(incarnation: Any, error: errors.GcsError | None) -> None:
             done(incarnation, error)
             if type(error) is errors.GcsError and "cluster" in addresses:
-                # Its tables are of another cluster: what people want of it is theirs to say.
+                # The local replica belongs to another cluster. Only the operator can resolve that.
                 node.loop.stop(f"the GCS does not take this node in: {error}")
 
         session.join(
@@ -356,29 +357,29 @@ class ClusterGcs:
         )
 
     def _joined(self, incarnation: int) -> None:
-        """The GCS has taken this node in."""
+        """Record the incarnation with which this node has joined."""
         self._cluster.node.scheduler.borrowing.incarnation = incarnation
         if self.enrolment is not None:
             self.enrolment.look(self._cluster.node.loop.now)  # `zray-node start` waits for it.
 
     def _received(self, frame: bytes) -> None:
-        """The GCS process beside this head has spoken to our own session."""
+        """Pass a frame from the local GCS process to this node's own session."""
         if self._cluster.gcs is not None:
             self._cluster.gcs.received(frame)
 
     def _hears(self, now: float) -> None:
-        """It is in the middle of something large that it says to us."""
+        """Tell the session that the local GCS process is alive and in the middle of a large frame."""
         if self._cluster.gcs is not None:
             self._cluster.gcs.session.hears(now)
 
     def head(self) -> bytes:
-        """Return the node with which the GCS would end; b"": there is none, or nobody has said."""
+        """Return the node that runs the only voter, or b"" if there are several or none is known."""
         gcs = self._cluster.gcs
         return b"" if gcs is None or len(self.whereabouts.voters) > 1 else gcs.head
 
     @property
     def known_addresses(self) -> list[str]:
-        """Where other nodes are reached, for the next life of this one: the GCS first."""
+        """The addresses for a restarted node to dial, with those of the GCS first."""
         cluster = self._cluster
         known = [each for each in (self.whereabouts.leader, *self.whereabouts.voters) if each]
         known += [member.address for member in cluster.members.nodes]

@@ -1,9 +1,8 @@
-"""The parts of one node, by name: what a function is handed that spans rooms.
+"""The protocols through which handlers use Node and Cluster without importing them.
 
-What    NodeParts is what such functions use of a node, ClusterParts what they use of it among
-        others. Node and Cluster fit them as they are: a copy of their parts would cost each message
-        of a task a look-up more, and some parts change.
-Never   has what only its owner uses; is loaded while a node runs.
+Node and Cluster satisfy these protocols directly. Passing a copy of their components instead would
+cost every message another lookup, and some components are replaced at run time. Only the type
+checker loads this module.
 """
 
 from __future__ import annotations
@@ -61,11 +60,11 @@ if TYPE_CHECKING:
     from .state_api.process_queries import ProcessQuestions
 
 Rules = dict[int, Callable[..., None]]
-"""Who obeys each kind of message."""
+"""The handler of each message kind."""
 
 
 class NodeParts(Protocol):
-    """One node."""
+    """The members of Node that handlers use."""
 
     process: NodeId
     directory: str
@@ -97,83 +96,64 @@ class NodeParts(Protocol):
     process_questions: ProcessQuestions
     queries: Queries
     parts: Parts
-    """What questions are handed."""
+    """The components that the state API gets."""
     told_rules: Rules
     early: EarlyCalls
     releases: list[tuple[bytes, list[Any], list[bytes]]]
 
     @property
     def cluster(self) -> ClusterParts | None:
-        """None where the node is alone."""
+        """None on a standalone node."""
 
-    def job_of(self, process: Process) -> str:
-        """Return the job a process belongs to, in hex."""
+    def job_of(self, process: Process) -> str: ...
 
-    def routing_id(self, identity: bytes) -> bytes:
-        """Return what a process's messages show of their sender."""
+    def routing_id(self, process_id: bytes) -> bytes: ...
 
-    def own_calls(self, process: Process, received: list[bytes]) -> Iterable[bytes]:
-        """Pass on what a process says to those of other nodes, and return the rest."""
+    def own_calls(self, process: Process, received: list[bytes]) -> Iterable[bytes]: ...
 
-    def handle_call(self, process: Process, packed: bytes) -> None:
-        """Obey one message of a process's calls."""
+    def handle_call(self, process: Process, packed: bytes) -> None: ...
 
-    def not_yet(self, process: Process, kind: int, *fields: Any) -> bool:
-        """Put off a call whose object or actor is unknown; False where it was put off before."""
+    def not_yet(self, process: Process, kind: int, *fields: Any) -> bool: ...
 
-    def refuse(self, process: Process, error: Exception) -> None:
-        """Count and show what a process should not have sent."""
+    def refuse(self, process: Process, error: Exception) -> None: ...
 
-    def put_off(self, command: Fork, error: OSError) -> None:
-        """A worker could not be forked: try again soon."""
+    def put_off(self, command: Fork, error: OSError) -> None: ...
 
-    def process_gone(self, identity: bytes, reason: str) -> None:
-        """A driver or worker is dead."""
+    def process_gone(self, process_id: bytes, reason: str) -> None: ...
 
 
 class ClusterGcs(Protocol):
-    """Where the GCS is, and the session with it (gcs_service.py)."""
+    """The members of gcs_service.GcsService that handlers use."""
 
     voters: VoterQuestions
 
-    def told(self, sender: Sender, term: int, leader: str, voters: list[str]) -> None:
-        """GCS_AT: a node says where the GCS is now."""
+    def told(self, sender: Sender, term: int, leader: str, voters: list[str]) -> None: ...
 
-    def keep(self, by: NodeId, is_wanted: bool) -> None:
-        """GCS_KEEP: this node is to have the cluster's tables, or to have them no more."""
+    def keep(self, by: NodeId, is_wanted: bool) -> None: ...
 
-    def head(self) -> NodeId:
-        """Return the node with which the GCS would end."""
+    def head(self) -> NodeId: ...
 
 
 class InheritedActors(Protocol):
-    """Actors that outlive their home: this node's, and those of dead ones
-    (brokers/failover/actors.py)."""
+    """The members of ActorFailover (brokers/failover/actors.py) that handlers use."""
 
-    def named(self, successor: NodeId) -> None:
-        """The GCS has another successor for this node, or none."""
+    def named(self, successor: NodeId) -> None: ...
 
-    def is_named(self) -> bool:
-        """Return whether the GCS knows it, or can't be told."""
+    def is_named(self) -> bool: ...
 
-    def changed(self, identity: ActorId) -> None:
-        """An actor of this node is in another state, or dead."""
+    def changed(self, actor_id: ActorId) -> None: ...
 
-    def look(self) -> None:
-        """The table of nodes may have changed, or a successor has its books."""
+    def look(self) -> None: ...
 
-    def keep(self, home: NodeId, actor: ActorId, *fields: Any) -> None:
-        """ACTOR_KEPT: an actor of another home, as it is now."""
+    def keep(self, owner_node: NodeId, actor: ActorId, *fields: Any) -> None: ...
 
-    def over(self, home: NodeId, actor: ActorId) -> None:
-        """ACTOR_OVER: it is dead, or has no other life."""
+    def over(self, owner_node: NodeId, actor: ActorId) -> None: ...
 
-    def adopted(self, peer: NodeId, home: NodeId, workers: list[ProcessId]) -> None:
-        """ADOPT: a successor takes on actors that live here."""
+    def adopted(self, peer: NodeId, owner_node: NodeId, workers: list[ProcessId]) -> None: ...
 
 
 class ClusterParts(Protocol):
-    """One node among others."""
+    """The members of Cluster that handlers use."""
 
     node: NodeParts
     members: Members
@@ -183,7 +163,7 @@ class ClusterParts(Protocol):
     refusals: Refusals
     early_words: EarlyWords
     refused: int
-    """Messages of other nodes."""
+    """The number of rejected messages from other nodes."""
     inbox: LinkInbox
     keys: ClusterKeys | None
     relays: Relays
@@ -203,36 +183,25 @@ class ClusterParts(Protocol):
     link_rules: Rules
 
     @property
-    def cluster_gcs(self) -> ClusterGcs:
-        """What sets ``gcs`` and ``gcs_relay``."""
+    def cluster_gcs(self) -> ClusterGcs: ...
 
     @property
-    def inherited_actors(self) -> InheritedActors:
-        """Those of this node, and of dead ones."""
+    def inherited_actors(self) -> InheritedActors: ...
 
-    def welcome(self, sender: Sender, details: dict[str, Any]) -> None:
-        """LINK_HELLO: somebody is there."""
+    def welcome(self, sender: Sender, details: dict[str, Any]) -> None: ...
 
-    def greet(self, peer: bytes, answers: str = "") -> None:
-        """Say by a link who this node is."""
+    def greet(self, peer: bytes, answers: str = "") -> None: ...
 
-    def dial(self, address: str) -> None:
-        """Join whoever listens at an address."""
+    def dial(self, address: str) -> None: ...
 
-    def dial_again(self, address: str) -> None:
-        """Reach a node that is alive, unless that is under way, or no key of it counts any more."""
+    def dial_again(self, address: str) -> None: ...
 
-    def stop_dialling(self, address: str) -> None:
-        """Whom we have tried to reach there is dead."""
+    def stop_dialling(self, address: str) -> None: ...
 
-    def obey_membership(self) -> None:
-        """Do what follows when the GCS says who is alive."""
+    def obey_membership(self) -> None: ...
 
-    def driver_left(self, job: str) -> None:
-        """A driver of this node is gone."""
+    def driver_left(self, job: str) -> None: ...
 
-    def process_left(self, identity: bytes) -> None:
-        """A process of this node is gone."""
+    def process_left(self, process_id: bytes) -> None: ...
 
-    def lost(self, identity: bytes, reason: str) -> None:
-        """Another node is gone."""
+    def lost(self, peer: bytes, reason: str) -> None: ...

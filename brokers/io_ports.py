@@ -1,8 +1,6 @@
-"""What of a node reaches out of its process, by name: who makes a node opens it and hands it in.
+"""The I/O resources that are injected into Node and Cluster.
 
-What    Outside is what each node has, Ways what one among others has besides. node_process.py opens
-        the real ones; tests/sim has a world of its own.
-Never   does anything.
+node_process.py opens the real ones, and tests/sim supplies simulated ones.
 """
 
 from __future__ import annotations
@@ -33,42 +31,42 @@ if TYPE_CHECKING:
 
 @define
 class Outside:
-    """Of one node, which closes it."""
+    """The sockets, memory, files and clocks of one node. Node closes them."""
 
     process: NodeId
     secret: bytes
-    """Known to the processes of this node alone: by it they believe each other."""
+    """The key with which this node's processes authenticate each other. Only they know it."""
     random_bytes: Callable[[int], bytes]
     clock: Callable[[], float]
-    """The time of day, as time.time() has it."""
+    """Returns the wall-clock time, like time.time()."""
     resources: NodeResources
     loop: Loop
     context: Context
-    """Of the sockets of inbox and peers."""
+    """The ZeroMQ context of `inbox` and `peers`."""
     inbox: Inbox
     peers: Peers
-    """The mailboxes of this node's processes."""
+    """The sockets to the transports of this node's processes."""
     listener: Listener
-    """Where they connect."""
+    """The unix socket that processes connect to."""
     workers: Workers
     segment: Segment
     spill: SpillStore
     spill_thread: SpillThread
     catalog: Catalog
     output_log: OutputLog | None
-    """None: nobody reads it when the node is gone."""
+    """None on an embedded node, whose files are deleted when it ends."""
 
 
 @define
 class Ways:
-    """Between one node and the others; Cluster closes them."""
+    """The sockets and threads for talking to other nodes. Cluster closes them."""
 
     context: Context
-    """Of the sockets of the inbox and the links."""
+    """The ZeroMQ context of `inbox` and `links`."""
     inbox: LinkInbox
     links: Links
     deliveries: Deliveries
-    """To processes of this node, of what those of others say to them."""
+    """The streams that deliver relayed messages to local processes."""
     bulk: Bulk
     bulk_address: str
-    """Where others reach the bulk port."""
+    """The address at which other nodes reach the object transfer port."""

@@ -1,8 +1,7 @@
-"""Whether a node has the cluster's tables, and the GCS process beside it that keeps them.
+"""Decides whether a node runs a replica of the GCS, and starts the GCS process.
 
-What    A head has them, a node that was started as a voter, and one that people have named since:
-        that is written down in the node's directory, and counts more than how it is started.
-Never   decides who votes (brokers/raft/configuration.py).
+The head runs one, and so does a node that was started as a voter or that an operator has added
+since. The operator's choice is saved in the node's directory and overrides --voter.
 """
 
 from __future__ import annotations
@@ -18,18 +17,14 @@ _WISHES = {"yes": True, "no": False}
 
 
 class TablesKeeper:
-    """That of one node.
-
-    Args:
-        cluster: the node among others.
-    """
+    """The GCS replica of one node."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._path = os.path.join(cluster.node.directory, _WISH)
 
     def is_wanted(self, *, default: bool) -> bool:
-        """Return whether this node is to have the tables; by default where nobody has said so."""
+        """Return the operator's saved choice, or `default` if there is none."""
         try:
             with open(self._path) as file:
                 return _WISHES.get(file.read().strip(), default)
@@ -37,7 +32,7 @@ class TablesKeeper:
             return default
 
     def remember(self, *, is_wanted: bool) -> None:
-        """Let the next start of this node know it."""
+        """Save the operator's choice for the next start of this node."""
         try:
             with open(f"{self._path}.new", "w") as file:
                 file.write("yes" if is_wanted else "no")
@@ -51,14 +46,14 @@ class TablesKeeper:
         """Start the GCS process.
 
         Args:
-            begins: an empty directory is that of a new cluster.
-            awaits: return when it serves, or raise.
+            bootstraps: create a new cluster if the directory is empty.
+            wait: return only once the process is serving.
 
         Raises:
-            NodeStartError: it did not start.
-            OSError: the node's directory has too long a path for its socket.
+            NodeStartError: the process did not start.
+            OSError: the path of the node's directory is too long for a socket.
         """
-        # Most nodes never need these.
+        # Imported lazily, because most nodes never need these modules.
         from zray.net.gcs_stream import GcsPeer
         from zray.net.peer_dealers import Links
         from zray.net.tcp_probe import Prober

@@ -1,7 +1,6 @@
 """Measures the free memory of the node and the memory of each worker, for the OOM policy.
 
-What    Looks with each sweep, and sooner the less is left.
-Never   decides who waits or is stopped.
+It samples with every sweep of the node, and more often as free memory shrinks.
 """
 
 from __future__ import annotations
@@ -19,44 +18,47 @@ if TYPE_CHECKING:
     from .processes.worker_pool import Workers
 
 SWEPT_S = 0.5
-"""The node looks as often by itself."""
+"""The interval of the node's sweep, which takes a sample anyway."""
 
 
 class WorkersMemory:
-    """The memory of one node's workers.
+    """The memory monitor of one node.
 
     Args:
-        scheduler: of the node.
-        workers: their processes.
-        room: what the machine and its control groups leave.
-        limit_bytes: what all workers may have together; 0: as much as there is.
+        available_memory: reads the memory that the host and its cgroups have left.
+        limit_bytes: the limit for all workers together, or 0 for none.
     """
 
     def __init__(
-        self, scheduler: Scheduler, workers: Workers, room: MemoryRoom, *, limit_bytes: int = 0
+        self,
+        scheduler: Scheduler,
+        workers: Workers,
+        available_memory: MemoryRoom,
+        *,
+        limit_bytes: int = 0,
     ) -> None:
         self._scheduler = scheduler
         self._workers = workers
-        self._room = room
+        self._room = available_memory
         self._limit_bytes = limit_bytes
         self.due = inf
-        """When to look again; infinite: with the next sweep."""
+        """The time of the next sample. Infinity means the next sweep."""
 
     def look(self, now: float) -> None:
-        """Have the scheduler know how much is left."""
+        """Measure the memory and pass the result to the OOM policy."""
         scheduler, self.due = self._scheduler, inf
-        rooms = [(room.left_bytes, room.limit_bytes) for room in self._room.rooms()]
+        limits = [(each.left_bytes, each.limit_bytes) for each in self._room.rooms()]
         if self._limit_bytes:
             used = sum(self._sizes(self._workers.by_process).values())
-            rooms.append((self._limit_bytes - used, self._limit_bytes))
-        if not rooms:
+            limits.append((self._limit_bytes - used, self._limit_bytes))
+        if not limits:
             return
-        left, limit = min(rooms, key=lambda room: room[0] - reserve_of(room[1]))
+        left, limit = min(limits, key=lambda each: each[0] - reserve_of(each[1]))
         watched = scheduler.shortage.watched(left, limit)
-        waits = scheduler.books.is_short or scheduler.shortage.is_held
-        after_s = scheduler.shortage.looked(left, limit, self._sizes(watched), now)
-        self.due = now + after_s if after_s < SWEPT_S else inf
-        if waits and not scheduler.books.is_short:
+        was_holding_back = scheduler.books.is_short or scheduler.shortage.is_held
+        interval_s = scheduler.shortage.looked(left, limit, self._sizes(watched), now)
+        self.due = now + interval_s if interval_s < SWEPT_S else inf
+        if was_holding_back and not scheduler.books.is_short:
             scheduler.pump()
 
     def _sizes(self, processes: Iterable[bytes]) -> dict[bytes, int]:

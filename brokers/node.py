@@ -1,10 +1,35 @@
-"""The node router: sockets around the scheduler, the dispatcher, the directory and the store.
+"""The node: assembles the state machines and runs the event loop that drives them.
 
-What    One poll loop. Each wake drains the inbox, then every unix stream, and handles the streams
-        first: whatever a process told its node before it sent a message is known when the message
-        is handled. Machines answer with commands, which are performed at the end of the wake.
-Never   decides: the machines do. Never unpickles. Never blocks on one peer.
-Spec    docs/reference/protocol.md; docs/explanation/architecture.md.
+A node is one process with one poll loop. This module makes no decisions: it passes messages to the
+scheduler, the actor manager, the object directory and the store, and carries out their commands. It
+never blocks on a single peer and never unpickles.
+
+Each process reaches its node in two ways: it sends messages to the node's inbox (a ZeroMQ ROUTER),
+and RPCs on its own unix stream. The node sends on the process's control channel, whose end of file
+means that the process has died. One iteration of the loop has this order:
+
+1. Poll, and take up to _BATCH_MESSAGES messages out of the inbox without handling them.
+2. Poll again, then read every readable stream and handle its RPCs.
+3. If any RPCs were deferred, read the streams once more and then handle those RPCs.
+4. Handle the messages of other nodes (Cluster.serve()).
+5. Handle the inbox messages from step 1.
+6. Run the timers that are due, and twice a second the sweep.
+7. Run spillback and flush the GCS session (Cluster.after_iteration()).
+8. Carry out the commands of the state machines until none are left, and commit the local tables.
+
+Steps 1, 2 and 5 give the central guarantee: whatever a process wrote to its RPC stream before it
+sent a message is known when that message is handled. So reference counting needs no
+acknowledgements.
+
+Step 3 extends the guarantee across processes. An RPC that names an unknown object or actor is
+deferred, because another process may have announced it on a stream that was read a moment too
+early. Every REMOVE_REF is deferred too, because the sender may have passed the reference on first.
+
+An iteration that only relays messages between processes of two nodes changes no local state, so it
+skips the steps above. They would cost four times as much as the relaying.
+
+A malformed message is counted and logged, and never ends the node. If the zygote or the process
+that started the node dies, the node stops.
 """
 
 from __future__ import annotations
@@ -72,43 +97,44 @@ if TYPE_CHECKING:
 
 _TICK_S = 0.01
 _TICKS_APART_S = 0.002
-"""A tick looks for what takes longer than that. In each wake it would be a sixth of the wake."""
+"""The shortest interval between two scheduler ticks, which only detect delays longer than this. A
+tick in every iteration would take a sixth of the iteration's time."""
 _SWEEP_S = 0.5
 _BATCH_MESSAGES = 1000
-"""Messages handled in one wake: the unix streams get their turn in between."""
+"""The limit on inbox messages per iteration, so that the unix streams get their turn."""
 _TELL_S = 10.0
 _READY_S = 1.0
 _JOIN_S = 8.0
-"""A node that is to join others waits for them so long before it says that it is there."""
+"""The longest that a joining node waits for the cluster before it reports that it is ready."""
 
 
 class Node:
-    """One node: see the module's docstring.
+    """A node's components and its event loop.
 
     Args:
-        directory: this node's private directory (0700).
-        settings: ``labels``, ``cluster`` where there may be other nodes, and ``embedded`` (the node
-            ends with its first driver).
-        outside: what of it reaches out of this process.
+        directory: this node's private directory (mode 0700).
+        settings: ``labels``; ``cluster`` if there may be other nodes; and ``embedded`` if the node
+            ends with its first driver.
+        io: the node's sockets, memory, files and clocks.
     """
 
-    def __init__(self, directory: str, settings: dict[str, Any], outside: Outside) -> None:
+    def __init__(self, directory: str, settings: dict[str, Any], io: Outside) -> None:
         self.directory = directory
-        labels = {**(settings.get("labels") or {}), NODE_ID_LABEL: outside.process.hex()}
+        labels = {**(settings.get("labels") or {}), NODE_ID_LABEL: io.process.hex()}
         self.settings = {**settings, "labels": labels}
         self.embedded = bool(settings.get("embedded"))
-        self.process, self.secret = outside.process, outside.secret
-        self.random_bytes, self.clock = outside.random_bytes, outside.clock
+        self.process, self.secret = io.process, io.secret
+        self.random_bytes, self.clock = io.random_bytes, io.clock
         self.started_at = self.clock()
         self.begins_anew = False
-        """Whether this process is to start the node again when this life is over."""
-        self.loop, self.output_log = outside.loop, outside.output_log
-        self._set_up_tables(outside)
-        self._set_up_processes(outside)
+        """Whether this process restarts the node after the loop has ended."""
+        self.loop, self.output_log = io.loop, io.output_log
+        self._set_up_tables(io)
+        self._set_up_processes(io)
         self._malformed = 0
         self.early = EarlyCalls(lambda process, packed: self.handle_call(process, packed))
         self.releases: list[tuple[bytes, list[Any], list[bytes]]] = []
-        """Calls RELEASE, to be heeded when the streams have been read once more."""
+        """The REMOVE_REF calls to apply after the streams have been read once more."""
         self.process_questions = ProcessQuestions(self.processes, self.post, self.loop)
         self.queries = Queries(self.process, self.loop, self._answer_to)
         self.own_tables = OwnTables(
@@ -120,7 +146,7 @@ class Node:
             name_is_free=self.actor_ends.name_is_free,
         )
         self.shared_tables: SharedTables = self.own_tables
-        """Those of the cluster, where it has a GCS process."""
+        """The GCS tables if the cluster has a GCS, and otherwise the standalone tables."""
         self.owners = Owners(
             self.process, self.scheduler, self.dispatcher, partial(owner_left, self)
         )
@@ -143,24 +169,24 @@ class Node:
         self.told_rules = told_rules(self)
         self.call_rules = call_rules(self)
         self.cluster: Cluster | None = None
-        """Set by join() where there may be other nodes."""
+        """Set by join(); None on a standalone node."""
         self.on_ready: Callable[[], None] | None = None
-        """Called once, when the first worker is there (or has not come for a second)."""
+        """Called once, when the first worker is ready or after a timeout of one second."""
         self._ready_by = self.loop.now + _READY_S
         self._join_by = self.loop.now + _JOIN_S
         self._next_sweep = self.loop.now + _SWEEP_S
         self._next_tick = 0.0
         self._put_off: list[Fork] = []
-        """Workers that could not be forked: for the next sweep."""
+        """The forks that have failed. The next sweep retries them."""
         self._told_of_forks = float("-inf")
         self.scheduler.start_pool()
         perform_all(self)
 
-    def _set_up_tables(self, outside: Outside) -> None:
-        settings, found = self.settings, outside.resources
-        self.resources = Accounts(found.total, found.gpu_ids)
+    def _set_up_tables(self, io: Outside) -> None:
+        settings, resources = self.settings, io.resources
+        self.resources = Accounts(resources.total, resources.gpu_ids)
         self.role = Role((settings.get("cluster") or {}).get("role", Role.NODE))
-        cpus = max(1, found.total.get("CPU", 0) // 10000)
+        cpus = max(1, resources.total.get("CPU", 0) // 10000)
         self.scheduler = Scheduler(
             self.resources,
             pool_size=min(cpus, 64) if self.role is Role.NODE else 0,
@@ -187,19 +213,19 @@ class Node:
             )
         )
         self.store = Store(
-            outside.segment,
-            outside.spill,
-            outside.spill_thread,
+            io.segment,
+            io.spill,
+            io.spill_thread,
             directory=self.objects,
             ask_clients=self._ask_clients,
             unpin=self._unpin,
             wake=self.loop.wake.set,
         )
         self.scheduler.places.room.awaits_memory = self.store.is_awaited_by
-        self.catalog = outside.catalog
+        self.catalog = io.catalog
 
-    def _set_up_processes(self, outside: Outside) -> None:
-        self.context, self.inbox, self.peers = outside.context, outside.inbox, outside.peers
+    def _set_up_processes(self, io: Outside) -> None:
+        self.context, self.inbox, self.peers = io.context, io.inbox, io.peers
         self.processes = Processes()
         self.post = Post(
             self.process,
@@ -217,12 +243,12 @@ class Node:
             log=self.output_log,
         )
         self.exits = Exits(self.loop)
-        self.workers = outside.workers
+        self.workers = io.workers
         self.workers.on_lines = self.printed.add
         self.workers_memory = WorkersMemory(
             self.scheduler,
             self.workers,
-            outside.segment.room,
+            io.segment.room,
             limit_bytes=self.settings.get("worker_memory") or 0,
         )
         self.reception = Reception(
@@ -230,7 +256,7 @@ class Node:
             self.directory,
             self._joined,
             loop=self.loop,
-            listener=outside.listener,
+            listener=io.listener,
             processes=self.processes,
             workers=self.workers,
         )
@@ -262,15 +288,15 @@ class Node:
             malformed=self.malformed,
         )
 
-    def _answer_to(self, question: str) -> Answer | None:
-        # Who starts a node waits for all that is imported before it is asked anything.
+    def _answer_to(self, query: str) -> Answer | None:
+        # Imported lazily, because every import at startup delays the node's readiness.
         from .state_api.local_handlers import ANSWERS
 
-        rule = ANSWERS.get(question)
-        return None if rule is None else partial(rule, self.parts)
+        handler = ANSWERS.get(query)
+        return None if handler is None else partial(handler, self.parts)
 
     def join(self, cluster: Cluster) -> None:
-        """There may be other nodes from now on."""
+        """Switch to cluster mode."""
         self.cluster = cluster
         self.queries.members = cluster.members
         self.owners.watchers = cluster.watchers
@@ -298,7 +324,7 @@ class Node:
     # -- polling ---------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Serve until stopped."""
+        """Run the event loop until the node is stopped, then shut down."""
         inbox_fd = self.inbox.descriptor
         more, due_at = True, 0.0
         while self.loop.stopping is None or self._hands_over():
@@ -308,12 +334,12 @@ class Node:
                 continue
             received: list[node_sockets.Message] = []
             if more or any(descriptor == inbox_fd for descriptor, _events in ready):
-                # The descriptor is edge-triggered: it speaks again only after the inbox has
-                # been found empty (nothing is ever sent on this socket that could swallow it).
+                # The descriptor is edge-triggered: it fires again only after the inbox has been
+                # found empty. Nothing is ever sent on this socket, which could consume the edge.
                 received, more = self._drain_inbox()
             if received:
-                # What was written to a stream before one of these messages was sent is readable
-                # by now, though it may not have been when poll returned.
+                # Data that was written to a stream before one of these messages was sent is
+                # readable now, although it may not have been when the first poll returned.
                 ready = self.loop.poll(0)
             self._serve(ready, received)
             now = time.monotonic()
@@ -321,14 +347,14 @@ class Node:
         self._shut_down()
 
     def _hands_over(self) -> bool:
-        """Return whether this node stays for a moment, so that others need not miss its GCS."""
+        """Return whether a stopping node must keep running to hand over its part in the GCS."""
         cluster = self.cluster
         return cluster is not None and cluster.cluster_gcs.hands_over(
             for_good=cluster.draining.is_under_way
         )
 
     def _serve(self, ready: list[tuple[int, int]], received: list[node_sockets.Message]) -> None:
-        """Handle what one wake has brought, in the order that the module's docstring promises."""
+        """Run steps 2 to 8 of an iteration (see the module docstring)."""
         self.loop.call_back(ready)
         if self.early.waiting or self.releases:
             self._second_look()
@@ -342,9 +368,9 @@ class Node:
         perform_all(self)
 
     def _only_carries(self, ready: list[tuple[int, int]]) -> bool:
-        """Serve a wake in which others' messages pass through and nothing of ours changes.
+        """Try the fast path for an iteration that only relays messages.
 
-        To look at all else cost four times as much as to pass one on. False: there is more.
+        Returns False if a full iteration is needed.
         """
         if self.cluster is None or not ready:
             return False
@@ -358,24 +384,19 @@ class Node:
         return not self.loop.stirred
 
     def _second_look(self) -> None:
-        """Handle what must come after all that was written before it, to whichever stream.
-
-        Calls that named something nobody had told of: a process may have learnt of it from
-        another one, whose own stream was read before it wrote of it: that is readable by now.
-        And releases: who gives up a reference may have passed it on before.
-        """
+        """Read all streams again, then handle the deferred RPCs and the released references."""
         releases, self.releases = self.releases, []
         self.early.look_again(lambda: self.loop.call_back(self.loop.poll(0)))
         for process_id, deltas, results in releases:
             self.objects.release(process_id, deltas, results)
 
     def not_yet(self, process: Process, kind: int, *fields: Any) -> bool:
-        """Put off a call whose object or actor is unknown; False where it was put off before."""
+        """Defer an RPC whose object or actor is unknown. Return False if it was deferred before."""
         return self.early.put_off(process, frames.pack(kind, *fields))
 
     def _timeout_s(self, now: float) -> float:
         if self.early.waiting or self.releases:
-            return 0.0  # Found when the streams were read for the second time.
+            return 0.0  # They were deferred during the second read of the streams.
         if self.queries.slices:
             return 0.0
         due = min(self._next_sweep, self.workers_memory.due) - now
@@ -387,7 +408,7 @@ class Node:
         return max(0.0, due)
 
     def _drain_inbox(self) -> tuple[list[node_sockets.Message], bool]:
-        """Return what has arrived, and whether there may be more."""
+        """Return a batch of inbox messages, and whether there may be more."""
         received: list[node_sockets.Message] = []
         while (message := self.inbox.receive()) is not None:
             received.append(message)
@@ -399,31 +420,32 @@ class Node:
         process = self.processes.by_routing_id.get(sender)
         if process is None:
             if not self.processes.has_left(sender[:PROCESS_ID_BYTES]):
-                self._malformed += 1  # Nobody who said HELLO.
+                self._malformed += 1  # The sender never completed a handshake.
             return
         try:
             message = frames.unpack(header)
             _version, kind, payload_count, *fields = message
-            rule = MAIL_RULES.get(kind)
-            if rule is None or payload_count != len(payloads):
+            handler = MAIL_RULES.get(kind)
+            if handler is None or payload_count != len(payloads):
                 raise errors.RemoteProtocolError("not a message for a node")
             check_fields(message)
             cluster = self.cluster
             if cluster is not None and cluster.loans.take_mail(process, kind, header):
                 if kind == messages.ACTOR_STARTED:
-                    self.estates.started(*fields)  # The actor's references are counted here.
+                    # The actor's references are counted on this node.
+                    self.estates.started(*fields)
                 return
-            rule(self, process, payloads, *fields)
-        except Exception as error:  # A broken client must not end the node that serves others.
+            handler(self, process, payloads, *fields)
+        except Exception as error:  # A broken client must not take the node down.
             self.refuse(process, error)
 
     def refuse(self, process: Process, error: Exception) -> None:
-        """Count and show what a process should not have sent."""
+        """Count and log an invalid message from a process."""
         self._malformed += 1
         if self._malformed < 100:
             print(f"refused a message of {process}: {error!r}", flush=True)
             if not isinstance(error, errors.ZrayError):
-                traceback.print_exception(error)  # Our own fault, unless the sender is hostile.
+                traceback.print_exception(error)  # A bug in the node, unless the sender is hostile.
 
     def _duties(self) -> None:
         now = self.loop.now
@@ -433,7 +455,7 @@ class Node:
         while self.workers.exited:
             worker = self.workers.exited.popleft()
             if worker.process in self.processes.starting:
-                # It died before its HELLO: no lifeline tells of it.
+                # The worker died before its HELLO, so no control channel reports the death.
                 self.process_gone(worker.process, describe_exit(worker.status))
         self.placement_groups.serve()
         self.store.settle()
@@ -457,8 +479,8 @@ class Node:
             keep_lineage(self)
             self._sweep_starting(now)
             if self._put_off:
-                put_off, self._put_off = self._put_off, []
-                self.scheduler.commands.extend(put_off)
+                forks, self._put_off = self._put_off, []
+                self.scheduler.commands.extend(forks)
             self.reception.sweep(now)
             self.owners.sweep()
             self._sweep_jobs()
@@ -470,18 +492,18 @@ class Node:
             if self.workers.zygote_gone and self.loop.stopping is None:
                 self.loop.stop("the zygote died")
             if os.getppid() != self.settings.get("parent", os.getppid()):
-                # It died before it connected, or a child of its holds its lifeline open.
-                self.loop.stop("who started it has died")
+                # The parent died before it connected, or its child keeps its control channel open.
+                self.loop.stop("the process that started it has died")
 
     @property
     def _is_asked(self) -> bool:
-        """Whether somebody waits for an answer that is gathered."""
+        """Whether any state query is still collecting replies."""
         return bool(self.queries or self.process_questions)
 
     def _is_ready(self, now: float) -> bool:
-        """Whether a driver finds a worker here, and what the cluster shares."""
+        """Return whether the node has a worker and has joined its cluster, or has timed out."""
         if self.role is not Role.NODE:
-            return True  # No worker is to come, and who waits asks whether it has joined.
+            return True  # No worker will start, and the driver checks the join itself.
         if self.cluster is not None and not self.cluster.is_settled and now < self._join_by:
             return False
         return bool(self.scheduler.idle) or now > self._ready_by
@@ -490,7 +512,9 @@ class Node:
         if self.output_log is not None:
             bound_log(os.path.join(self.directory, "node.log"))
         if self.dispatcher.hosts.kinds:
-            self.dispatcher.retire_hosts({identity.hex() for identity in self.processes.drivers})
+            self.dispatcher.retire_hosts(
+                {process_id.hex() for process_id in self.processes.drivers}
+            )
         if len(self.processes.jobs) > len(self.processes.drivers):
             living = {job_of(worker.env) for worker in self.scheduler.workers.values()}
             living.update(job_of(claim.env) for claim in self.scheduler.claims)
@@ -498,29 +522,29 @@ class Node:
                 actor.details["env"][JOB_VARIABLE] for actor in self.dispatcher.actors.values()
             )
             self.processes.forget_jobs(living)
-        # In a cluster, work of other nodes fetches deleted code again from its home or the GCS.
+        # In a cluster, deleted code is fetched again from the job's node or from the GCS.
         has_other_copy = self.cluster is None or self.cluster.gcs is not None
         if has_other_copy and not (self.processes.drivers or self.dispatcher.actors):
             self.catalog.collect_code()
 
     def job_of(self, process: Process) -> str:
-        """Return the job a process belongs to, in hex: a driver is one, a worker serves one."""
+        """Return a process's job in hex: a driver's own id, or the job that a worker serves."""
         if process.role == "driver":
             # The driver that downloads a worker's packages acts for that worker's job.
             return str(process.details.get("for_job") or process.identity.hex())
         return self._job_of_worker(process.identity)
 
-    def _job_of_worker(self, identity: bytes) -> str:
-        worker = self.scheduler.workers.get(identity)
+    def _job_of_worker(self, process_id: bytes) -> str:
+        worker = self.scheduler.workers.get(process_id)
         return job_of(worker.env) if worker is not None else ""
 
     def malformed(self) -> int:
-        """Return how many messages and connections were refused."""
+        """Return the number of rejected messages and connections."""
         return self._malformed + self.reception.refused
 
-    def routing_id(self, identity: bytes) -> bytes:
-        """Return what a process's messages show of their sender, and nobody else's can."""
-        return tokens.routing_id(self.secret, identity)
+    def routing_id(self, process_id: bytes) -> bytes:
+        """Return the unforgeable routing id that identifies a process's messages in the inbox."""
+        return tokens.routing_id(self.secret, process_id)
 
     def _sweep_starting(self, now: float) -> None:
         for process in self.processes.starting_before(now - WORKER_START_TIMEOUT_S):
@@ -533,28 +557,29 @@ class Node:
         self,
         stream: unix_stream.Channel,
         role: str,
-        identity: bytes,
+        process_id: bytes,
         pid: int,
         details: dict[str, Any],
     ) -> None:
-        """HELLO was in order: this connection is a process's lifeline, or its calls.
+        """Register a connection with a valid HELLO as a process's control channel or RPC stream.
 
-        Raises OSError, and has done nothing, where there is no descriptor for it.
+        Raises OSError, without any effect, if no descriptor is available.
         """
         if role == "calls":
-            process = self.processes.by_id[identity]
+            process = self.processes.by_id[process_id]
             process.calls = stream
             self.loop.watch(stream.fileno(), partial(self._read_calls, process), carries=True)
             return
         if role != "observer":
-            self.peers.connect(identity, details["endpoint"] + EDGE_SUFFIX)  # First: it may fail.
-        process = self.processes.join(identity, role, pid, stream, details)
+            # First, because it may fail.
+            self.peers.connect(process_id, details["endpoint"] + EDGE_SUFFIX)
+        process = self.processes.join(process_id, role, pid, stream, details)
         if role == "observer":
             stream.queue(frames.pack(messages.WELCOME, {"node": self.process}))
             self.loop.watch(stream.fileno(), lambda: self._read_lifeline(process))
             return
-        self.processes.by_routing_id[self.routing_id(identity)] = process
-        self.objects.process_joined(identity)
+        self.processes.by_routing_id[self.routing_id(process_id)] = process
+        self.objects.process_joined(process_id)
         descriptors = self.store.segment.fds()
         welcome = {
             "node": self.process,
@@ -571,11 +596,11 @@ class Node:
         self.loop.watch(stream.fileno(), lambda: self._read_lifeline(process))
         if role == "driver":
             now = self.clock()
-            self.catalog.job_started(identity, pid, details, now)
+            self.catalog.job_started(process_id, pid, details, now)
             self.processes.driver_joined(process)
-            self.shared_tables.job_started(identity, pid, str(details.get("entrypoint", "")), now)
+            self.shared_tables.job_started(process_id, pid, str(details.get("entrypoint", "")), now)
         else:
-            self.scheduler.worker_ready(identity)
+            self.scheduler.worker_ready(process_id)
 
     def _read_lifeline(self, process: Process) -> None:
         try:
@@ -607,59 +632,59 @@ class Node:
             self.process_gone(process.identity, "")
 
     def own_calls(self, process: Process, received: list[bytes]) -> Iterable[bytes]:
-        """Pass on what a process says to those of other nodes, and return the rest, in order."""
+        """Relay a process's messages for other nodes, and return its remaining RPCs in order."""
         return received if self.cluster is None else self.cluster.relays.passed(process, received)
 
     def handle_call(self, process: Process, packed: bytes) -> None:
-        """Obey one message of a process's calls; what is malformed is counted, never fatal."""
+        """Handle one RPC of a process. A malformed RPC is counted and is never fatal."""
         try:
             message = frames.unpack(packed)
             kind = message[frames.KIND]
-            who: ProcessId | Process = process.identity
-            rule = self.told_rules.get(kind)
-            if rule is None:
-                who = process
-                rule = self.call_rules.get(kind)
-                if rule is None:
+            caller: ProcessId | Process = process.identity
+            handler = self.told_rules.get(kind)
+            if handler is None:
+                caller = process
+                handler = self.call_rules.get(kind)
+                if handler is None:
                     raise errors.RemoteProtocolError("not a call to a node")
             check_fields(message)
             cluster = self.cluster
             if cluster is not None and cluster.loans.take_call(process, kind, packed):
                 return
-            rule(who, *message[frames.FIELDS])
-        except Exception as error:  # A broken client must not end the node that serves others.
+            handler(caller, *message[frames.FIELDS])
+        except Exception as error:  # A broken client must not take the node down.
             self.refuse(process, error)
             if frames.packed_kind(packed) in messages.REQUESTS:
                 self.post.answer(process, None, error)
 
     def put_off(self, command: Fork, error: OSError) -> None:
-        """A worker could not be forked, for want of descriptors or memory: try again soon."""
+        """Retry a fork later that has failed for lack of descriptors or memory."""
         if self.loop.now > self._told_of_forks + _TELL_S:
             self._told_of_forks = self.loop.now
             print(f"a worker can't be started now: {error}", flush=True)
         self._put_off.append(command)
 
-    def process_gone(self, identity: bytes, reason: str) -> None:
-        """A driver or worker is dead: everything derives from this one fact."""
+    def process_gone(self, process_id: bytes, reason: str) -> None:
+        """Handle the death of a driver or worker. All cleanup starts here."""
         self.loop.stirred = True
-        process_gone(self, identity, reason)
+        process_gone(self, process_id, reason)
 
     # -- sending ---------------------------------------------------------------------------------
 
     def _ask_clients(self) -> None:
-        for identity in self.processes.by_id:
-            self.post.remind(identity, messages.RECLAIM_STORE)
+        for process_id in self.processes.by_id:
+            self.post.remind(process_id, messages.RECLAIM_STORE)
 
-    def _unpin(self, wanted: dict[bytes, list[bytes]]) -> None:
-        for identity, objects in wanted.items():
-            self.post.remind(identity, messages.UNPIN, objects)
+    def _unpin(self, objects_by_process: dict[bytes, list[bytes]]) -> None:
+        for process_id, objects in objects_by_process.items():
+            self.post.remind(process_id, messages.UNPIN, objects)
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- shutdown --------------------------------------------------------------------------------
 
     def _shut_down(self) -> None:
-        self.scheduler.stop_forking()  # Or every worker that ends now would be replaced.
-        for identity in list(self.processes.by_id):
-            self.post.tell(identity, messages.EXIT, f"the node stops: {self.loop.stopping}")
+        self.scheduler.stop_forking()  # Otherwise every exiting worker would be replaced.
+        for process_id in list(self.processes.by_id):
+            self.post.tell(process_id, messages.EXIT, f"the node stops: {self.loop.stopping}")
         self._await_workers()
         all_ended = self.workers.close()
         self.reception.close()
@@ -681,7 +706,7 @@ class Node:
         self.context.destroy(0)
         self.loop.close()
         for path in node_directory.dead_files(self.directory):
-            # A driver that is still there may remove its own at the same time.
+            # A driver that is still alive may remove its own files at the same time.
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)
 

@@ -1,9 +1,8 @@
-"""A node's process: it starts a node, says so to who waits, and cleans up behind it.
+"""The life cycle of the node process: startup, the readiness report, and cleanup.
 
-What    serve() makes the node, writes node.json, reports on a descriptor when the first worker is
-        there, and runs the node's loop to its end. Where the settings name a cluster, the node
-        enters it; where that has declared it dead, it is to begin another life.
-Never   handles a message: the loop is brokers/node.py.
+serve() opens the node's I/O, joins a cluster if the settings name one, and writes node.json. It
+reports on a pipe once the first worker is ready, and runs the event loop (node.py) until the node
+stops.
 """
 
 from __future__ import annotations
@@ -46,16 +45,16 @@ if TYPE_CHECKING:
 
 
 _COLLECTION_EVERY = 20_000
-"""Objects made and not dropped, between two looks at the youngest."""
+"""The threshold of the youngest garbage collector generation, in net allocations."""
 _OWN_LINE = re.compile(r"\S+ node [0-9a-f]+ (runs in|has ended)")
 
 
 def serve(
     directory: str, settings: dict[str, Any], ready_fd: int, zygote: Zygote | NoZygote
 ) -> tuple[int, dict[str, Any] | None]:
-    """Run a node until it is stopped; report on ready_fd first.
+    """Run a node until it stops, and report its readiness or a startup error on `ready_fd`.
 
-    Returns the exit status, and the settings of its next life where there is to be one.
+    Returns the exit status, and the settings for a restart or None.
     """
     try:
         node = Node(directory, settings, _open_outside(directory, settings, zygote))
@@ -78,19 +77,20 @@ def serve(
         crashed = False
         print(f"node {node.process.hex()} has ended: {node.loop.stopping}")
         if node.on_ready is not None:
-            said = node_directory.last_words(directory) or _last_line(directory)
-            why = f"the node ended before it was ready: {node.loop.stopping}{said}"
+            last_output = node_directory.last_words(directory) or _last_line(directory)
+            why = f"the node ended before it was ready: {node.loop.stopping}{last_output}"
             _tell(ready_fd, {"error": why})
     finally:
-        # A driver removes the directory too, unless it was killed; after a crash of ours it reads
-        # the log first, to say why. Whoever lives and is no driver may want to read it as well.
+        # A driver also removes the directory, unless it was killed. After a crash of the node it
+        # first reads the log to report the cause. Any other live parent may want to read the log
+        # too.
         orphaned = os.getppid() != settings.get("parent", os.getppid())
         if (node.embedded or orphaned) and not (crashed and node.processes.drivers):
             shutil.rmtree(directory, ignore_errors=True)
         if orphaned and settings.get("keys_end_with_parent"):
-            # Made for a test that was killed: its nodes all end now.
+            # The keys were made for a test that has been killed, and all its nodes are ending.
             shutil.rmtree(settings["cluster"]["keys"], ignore_errors=True)
-    # Whoever wants this process to end from here on ends the next life: see next_life.begin().
+    # A signal from now on stays pending and ends the restarted node. See restart.exec_restart().
     signal.pthread_sigmask(signal.SIG_BLOCK, ENDING_SIGNALS)
     if node.cluster is not None and node.begins_anew:
         own, known = node.cluster.inbox.address, node.cluster.cluster_gcs.known_addresses
@@ -99,13 +99,11 @@ def serve(
 
 
 def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZygote) -> Outside:
-    """Open what a node has of the world.
+    """Open the node's sockets, shared memory and files.
 
     Args:
-        directory: of the node.
-        settings: num_cpus, num_gpus, memory, resources, object_store_memory, spill_directory,
-            lineage_bytes and ``embedded``.
-        zygote: the process that forks workers.
+        settings: the keys used are num_cpus, num_gpus, memory, resources, object_store_memory,
+            spill_directory, lineage_bytes, embedded and cluster.
     """
     process, secret = node_id(os.urandom(NODE_PREFIX_BYTES)), os.urandom(tokens.SECRET_BYTES)
     is_embedded = bool(settings.get("embedded"))
@@ -115,7 +113,7 @@ def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
     if STORE in custom:
         text = f"{STORE} is an option of its own, and no custom resource"
         raise errors.OptionError(text, option="resources")
-    found = resources.node_resources(
+    detected = resources.node_resources(
         num_cpus=settings.get("num_cpus"),
         num_gpus=settings.get("num_gpus"),
         memory=settings.get("memory"),
@@ -134,7 +132,7 @@ def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
         secret=secret,
         random_bytes=os.urandom,
         clock=time.time,
-        resources=found,
+        resources=detected,
         loop=loop,
         output_log=None if is_embedded else OutputLog(directory),
         segment=Segment.create(capacity, spilled.extents_path),
@@ -144,7 +142,7 @@ def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
             os.path.join(directory, "gcs"),
             node=process,
             durable=not is_embedded,
-            resources=dict(found.total),
+            resources=dict(detected.total),
             lineage_bytes_max=settings.get("lineage_bytes", LINEAGE_BYTES_MAX),
             in_cluster=settings.get("cluster") is not None,
         ),
@@ -159,22 +157,22 @@ def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
 
 
 def _named_by_ray(cluster: dict[str, Any] | None, capacity: int) -> dict[str, float]:
-    """Return the resources that nodes have in Ray: where they are, 1.0 of each, and their store."""
+    """Return the implicit resources of a Ray node: "node:ADDRESS", the head marker and the store."""
     if cluster is not None and Role(cluster.get("role", Role.NODE)) is not Role.NODE:
-        return {}  # A driver's own: nothing runs there.
+        return {}  # A remote driver's node runs no work.
     if cluster is None:
         return {STORE: capacity, "node:127.0.0.1": 1.0, "node:__internal_head__": 1.0}
     from zray.net.addresses import advertised, numeric
 
     host = numeric(cluster.get("host", "127.0.0.1"))
-    known = advertised(host, 0, cluster.get("advertise"))
-    place = f"node:{known.removeprefix('tcp://').rpartition(':')[0].strip('[]')}"
-    found = {STORE: capacity, place: 1.0}
-    return {**found, "node:__internal_head__": 1.0} if cluster.get("head") else found
+    address = advertised(host, 0, cluster.get("advertise"))
+    node_resource = f"node:{address.removeprefix('tcp://').rpartition(':')[0].strip('[]')}"
+    implicit = {STORE: capacity, node_resource: 1.0}
+    return {**implicit, "node:__internal_head__": 1.0} if cluster.get("head") else implicit
 
 
 def _write_report(node: Node, settings: dict[str, Any]) -> dict[str, Any]:
-    """Say in the directory whose it is; without it nobody finds this node."""
+    """Write node.json, by which other programs find this node."""
     report = {
         "directory": node.directory,
         "pid": os.getpid(),
@@ -192,12 +190,12 @@ def _write_report(node: Node, settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def _collect_rarely() -> None:
-    """Look for garbage in cycles a tenth as often as Python does by itself.
+    """Run the cyclic garbage collector about a tenth as often as Python's default.
 
-    What a node keeps is a tree and goes by its counts. To look through it all took a third of the
-    time of making 100 000 actors, and half a second in which the node answered nobody.
+    The node's data is a tree, which reference counting frees. Scanning it took a third of the time
+    to create 100,000 actors, and paused the node for half a second.
     """
-    gc.freeze()  # Modules and what was loaded stay.
+    gc.freeze()  # Exclude the modules and everything else that is loaded so far.
     gc.set_threshold(_COLLECTION_EVERY, 10, 10)
 
 
@@ -213,21 +211,22 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
     host = settings.get("host", "127.0.0.1")
     port = int(settings.get("port") or 0)
     if not port:
-        # Others look for a node that is started again where it was, for a head above all.
+        # Reuse the last port, because other nodes look for a restarted node there, above all a
+        # head.
         before = node_port.last(node.directory)
         port = before if is_free(host, before) else 0
     key_role = Role(settings.get("key_role", node.role))
-    ways = _open_ways(node, {**settings, "host": host, "port": port}, keys, key_role=key_role)
-    cluster = Cluster(node, ways, LeaseTable.create(), keys=keys, key_role=key_role)
+    io = _open_ways(node, {**settings, "host": host, "port": port}, keys, key_role=key_role)
+    cluster = Cluster(node, io, LeaseTable.create(), keys=keys, key_role=key_role)
     node.join(cluster)
     try:
         node_port.remember(node.directory, cluster.inbox.port)
     except OSError as error:
         print(f"started again, this node will have another port: {error}")
     if node.role is Role.NODE:
-        cluster.cluster_gcs.keeper = keeper = TablesKeeper(cluster)
-        if settings.get("head") or keeper.is_wanted(default=bool(settings.get("voter"))):
-            keeper.start(begins=bool(settings.get("head")), awaits=True)
+        cluster.cluster_gcs.keeper = replica = TablesKeeper(cluster)
+        if settings.get("head") or replica.is_wanted(default=bool(settings.get("voter"))):
+            replica.start(begins=bool(settings.get("head")), awaits=True)
     for address in settings.get("join", ()):
         cluster.dial(address)
 
@@ -235,14 +234,14 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
 def _open_ways(
     node: Node, settings: dict[str, Any], keys: ClusterKeys | None, *, key_role: Role
 ) -> Ways:
-    """Open the ways between a node and others.
+    """Open the sockets and the transfer thread for talking to other nodes.
 
     Args:
-        node: this one.
-        settings: ``host`` to bind, ``port`` and ``bulk_port``: 0 for a free one, ``advertise`` and
-            ``bulk_advertise``: "HOST" or "HOST:PORT" that others reach them by.
-        keys: of the cluster's members; None: on this machine only.
-        key_role: of the key to show.
+        settings: ``host`` is the address to bind. ``port`` and ``bulk_port`` are 0 for any free
+            port. ``advertise`` and ``bulk_advertise`` are the "HOST" or "HOST:PORT" by which other
+            nodes reach those ports.
+        keys: the cluster's keys, or None if the cluster is confined to this host.
+        key_role: the role of the key that this node presents.
     """
     from zray.net import addresses
     from zray.net.peer_dealers import Links
@@ -262,7 +261,7 @@ def _open_ways(
     )
     bulk = Bulk(
         node.store.segment,
-        node.process + os.urandom(8),  # Another name in each life.
+        node.process + os.urandom(8),  # A new name for each incarnation.
         keys,
         budget_bytes=node.store.pulled_bytes_max,
         wake=node.loop.wake.set,
@@ -285,11 +284,11 @@ def _open_ways(
 
 def _report_ready(node: Node, report: dict[str, Any], ready_fd: int) -> None:
     if not _tell(ready_fd, report):
-        node.loop.stop("its driver has died")  # Nobody is left to wait for a node that is embedded.
+        node.loop.stop("its driver has died")  # An embedded node is useless without its driver.
 
 
 def _tell(ready_fd: int, report: dict[str, Any]) -> bool:
-    """Answer who waits for the start; False where nobody does."""
+    """Send the startup report to the parent. Return False if it no longer reads the pipe."""
     try:
         os.write(ready_fd, json.dumps(report).encode() + b"\n")
     except BrokenPipeError:
@@ -300,7 +299,7 @@ def _tell(ready_fd: int, report: dict[str, Any]) -> bool:
 
 
 def _last_line(directory: str) -> str:
-    """Return the last line of the log other than the node's start and end, as part of a reason."""
+    """Return the log's last line other than the start and end lines, formatted for an error."""
     with open(os.path.join(directory, "node.log"), errors="replace") as log:
         lines = [
             line for line in log.read()[-4000:].splitlines() if line and not _OWN_LINE.match(line)

@@ -1,11 +1,8 @@
-"""A node that is dead to all others begins another life: the same process, everything else new.
+"""Restarts a node that the cluster has declared dead, by exec() in the same process.
 
-What    end_life() ends the one that is over. settings_of() says what the next one is to know of it:
-        where it was reached and whom it knew. begin() replaces the program in this process by a
-        fresh start of itself: pid, directory, log and parent stay, so that whoever watches over it
-        sees no end; the node's id is another one, so that nothing of the dead life can be taken for
-        the new one's.
-Never   carries objects, actors, drivers or connections over.
+The pid, the directory, the log and the parent stay the same, so a supervisor sees no exit. The node
+gets a new id, so nothing of the dead incarnation can be mistaken for the new one's. No object,
+actor, driver or connection carries over.
 """
 
 from __future__ import annotations
@@ -21,17 +18,17 @@ if TYPE_CHECKING:
     from .processes.loop import Loop
 
 ENDING_SIGNALS = (signal.SIGTERM, signal.SIGINT)
-"""What a node takes for a request to end."""
+"""The signals that ask a node to stop."""
 
 _ADDRESSES_MAX = 16
-"""Of former members, to be dialled by who comes back: one of them will live."""
+"""The number of former members that a restarted node dials. At least one should be alive."""
 
 
 def end_life(loop: Loop, reason: str, *, begins_anew: bool) -> None:
-    """End a node that the cluster has given up, and say what comes then."""
-    then = "begins another life" if begins_anew else "ends"
+    """Stop a node that the cluster has given up on, and log whether it will restart."""
+    action = "restarts as a new node" if begins_anew else "ends"
     print(
-        f"this node {then}, all its actors and workers end: {reason}; to the rest of the"
+        f"this node {action}, all its actors and workers end: {reason}; to the rest of the"
         " cluster it is dead",
         flush=True,
     )
@@ -39,46 +36,44 @@ def end_life(loop: Loop, reason: str, *, begins_anew: bool) -> None:
 
 
 def settings_of(settings: dict[str, Any], own: str, known: Iterable[str]) -> dict[str, Any]:
-    """Return the settings of the life after this one.
+    """Return the settings for the restarted node.
 
     Args:
-        settings: of the life that ends.
-        own: the address it had.
-        known: addresses of the nodes that it knew.
+        settings: the current settings.
+        own: this node's address.
+        known: the addresses of the nodes that it knew.
     """
     former = settings["cluster"]
     join = list(dict.fromkeys((*former.get("join", ()), *known)))
-    again: dict[str, Any] = {
-        # The cluster has the lease settings by now, and may have been given newer ones.
+    cluster: dict[str, Any] = {
+        # The cluster has stored the lease settings by now, and may have been given newer ones.
         **{name: value for name, value in former.items() if name != "leases"},
         "life": int(former.get("life", 1)) + 1,
         "join": [address for address in join if address != own][:_ADDRESSES_MAX],
     }
-    return {**settings, "cluster": again}
+    return {**settings, "cluster": cluster}
 
 
 def begin(directory: str, settings: dict[str, Any], lock: int) -> NoReturn:
-    """Start anew in this process. What it had open is closed by the kernel, but for its log.
+    """Replace this process with a new node. The kernel closes everything but the log and the lock.
 
     Args:
-        directory: of the node.
-        settings: of the next life.
-        lock: by which this process holds the directory, also between the two lives.
+        lock: the descriptor of the directory lock, which stays held across the restart.
 
-    ENDING_SIGNALS are to be blocked: one that comes now is kept, and ends the next life as soon as
-    it has called let_signals_in().
+    The caller must block ENDING_SIGNALS first. A signal that arrives meanwhile stays pending, and
+    ends the new node when it calls unblock_signals().
     """
-    nobody = os.open(os.devnull, os.O_WRONLY)
-    for descriptor in (nobody, lock):
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    for descriptor in (devnull, lock):
         os.set_inheritable(descriptor, True)
     command = [
         *(sys.executable, "-P", "-m", "zray.brokers", "node", "--dir", directory),
-        *("--ready-fd", str(nobody), "--settings", json.dumps(settings)),
+        *("--ready-fd", str(devnull), "--settings", json.dumps(settings)),
         *("--lock-fd", str(lock)),
     ]
     os.execv(sys.executable, command)
 
 
 def let_signals_in() -> None:
-    """Let what came between two lives end this one, while nothing of it is there yet."""
+    """Let a signal that arrived during a restart end the process before it has any state."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)

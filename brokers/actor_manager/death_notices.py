@@ -71,7 +71,8 @@ def of_lost_life(actor: Actor) -> bytes:
 
 
 def journal_lost(actor: Actor, journal_node: NodeId) -> errors.ReplayError:
-    """Return the error for an actor that cannot recover because the node with its journal is lost."""
+    """Return the error for an actor that cannot recover because the node with its journal is
+    lost."""
     description = described(actor.details["class"], actor.details["name"] or "")
     reason = f"its journal was lost with node {journal_node.hex()}"
     text = (

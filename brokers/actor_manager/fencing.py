@@ -57,7 +57,8 @@ class ActorFences:
         remote.actors.add(actor)
 
     def ended(self, actor: ActorId) -> bool:
-        """Record an actor's death. Return whether its name is free now; if not, FreeName follows."""
+        """Record an actor's death. Return whether its name is free now; if not, FreeName
+        follows."""
         worker = self._places.get(actor)
         remote = None if worker is None else self._hosts[worker]
         self._leave(actor)

@@ -139,7 +139,8 @@ class Journals:
             self._let_go(actor, replica, *replica.progress)
 
     def look(self) -> None:
-        """Retry stalled replication. Called a few times a second, and when the successor changes."""
+        """Retry stalled replication. Called a few times a second, and when the successor
+        changes."""
         for actor, replica in list(self._copies.items()):
             self._next(actor, replica)
         for actor, (nbytes, reason) in list(self._lacking.items()):
@@ -162,7 +163,8 @@ class Journals:
         return self._members.send(node, kind, actor, *fields, payloads=(part.data, part.page))
 
     def kept(self, replica_node: NodeId, actor: ActorId, *at: int) -> None:
-        """Handle JOURNAL_HAS: release the replies that the replica covers, and send the next part."""
+        """Handle JOURNAL_PART_ACK: release the replies that the replica covers, and send the next
+        part."""
         file, end, done, begun = at
         replica = self._copies.get(actor)
         if replica is None or replica.keeper != replica_node:
@@ -206,7 +208,7 @@ class Journals:
         return sorted({bytes.fromhex(match[1]) for match in matches})
 
     def over(self, _owner_node: NodeId, actor: ActorId) -> None:
-        """Handle JOURNAL_OVER: delete the journal of a dead actor."""
+        """Handle JOURNAL_DELETE: delete the journal of a dead actor."""
         self._copies.pop(actor, None)
         remove_journal(self._directory, actor)
 
@@ -258,7 +260,8 @@ class Journals:
                 return
 
     def given(self, _owner_node: NodeId, actor: ActorId, part: Part) -> None:
-        """Handle JOURNAL_GIVEN: store a part of the journal of an actor that is to restart here."""
+        """Handle JOURNAL_RESTORE: store a part of the journal of an actor that is to restart
+        here."""
         if part.is_first:
             self._lacking.pop(actor, None)
         elif actor in self._lacking:

@@ -137,7 +137,8 @@ class Hosting:
     # -- as the executing node -------------------------------------------------------------------
 
     def lent(self, worker: ProcessId, owner_node: NodeId) -> None:
-        """Put a local worker that is granted for a remote actor under the lease of its owner node."""
+        """Put a local worker that is granted for a remote actor under the lease of its owner
+        node."""
         self._host(worker, owner_node)
         self._perform()
 
@@ -181,7 +182,8 @@ class Hosting:
             self._workers.guard(worker, _UNGUARDED, self.table)
 
     def take_mail(self, worker: ProcessId, header: bytes, payloads: list[bytes]) -> bool:
-        """Buffer a message for a worker that has no lease yet. Return False if it can be delivered."""
+        """Buffer a message for a worker that has no lease yet. Return False if it can be
+        delivered."""
         owner_node = self.leases.hosted.get(worker)
         if owner_node is None or (worker not in self._held_mail and self.may_run(owner_node)):
             return False
@@ -261,12 +263,12 @@ class Hosting:
     # -- messages from other nodes ---------------------------------------------------------------
 
     def renew(self, executing_node: NodeId, stamp: float) -> None:
-        """Handle HOST_RENEW."""
+        """Handle RENEW_ACTOR_LEASE."""
         self.leases.renew(executing_node, stamp, self._loop.now)
         self._perform()
 
     def renewed(self, owner_node: NodeId, stamp: float, lease_s: float) -> None:
-        """Handle HOST_RENEWED."""
+        """Handle ACTOR_LEASE_RENEWED."""
         self.leases.granted(owner_node, stamp, lease_s, self._loop.now)
         slot = self._slots.get(owner_node)
         if slot is not None:
@@ -275,7 +277,7 @@ class Hosting:
             self._pass_on_mail(owner_node)
 
     def hosts_ended(self, executing_node: NodeId) -> None:
-        """Handle HOSTS_ENDED: no worker runs on that node any more, so its lease is void."""
+        """Handle WORKERS_EXITED: no worker runs on that node any more, so its lease is void."""
         self.leases.promised_until.pop(executing_node, None)
 
     def close(self, *, all_ended: bool) -> None:

@@ -72,7 +72,8 @@ class HostLeases:
     # -- as the executing node -------------------------------------------------------------------
 
     def hosts(self, worker: ProcessId, owner_node: NodeId, now: float) -> None:
-        """Record that a local worker runs actors of an owner node, and request a lease if needed."""
+        """Record that a local worker runs actors of an owner node, and request a lease if
+        needed."""
         self.hosted[worker] = owner_node
         if owner_node != self.own and owner_node not in self._ask_at:
             self._ask(owner_node, now)
@@ -89,12 +90,15 @@ class HostLeases:
         return min(self.own_until, self.granted_until.get(owner_node, float("-inf")))
 
     def granted(self, owner_node: NodeId, stamp: float, lease_s: float, now: float) -> None:
-        """Handle HOST_RENEWED: the lease lasts `lease_s` from `stamp`, the time of the request.
+        """Handle ACTOR_LEASE_RENEWED: the lease lasts `lease_s` from `stamp`, the time of the
+        request.
 
         Raises RemoteProtocolError if the stamp is in the future or the lease is too long.
         """
         if stamp > now or not 0 <= lease_s <= LEASE_S:
-            raise RemoteProtocolError(f"HOST_RENEWED with a lease of {lease_s} s from {stamp}")
+            raise RemoteProtocolError(
+                f"ACTOR_LEASE_RENEWED with a lease of {lease_s} s from {stamp}"
+            )
         before = self.granted_until.get(owner_node, float("-inf"))
         self.granted_until[owner_node] = max(before, stamp + lease_s)
 
@@ -119,7 +123,7 @@ class HostLeases:
     # -- as the owner node -----------------------------------------------------------------------
 
     def renew(self, executing_node: NodeId, stamp: float, now: float) -> None:
-        """Handle HOST_RENEW: grant a lease that ends no later than this node's own."""
+        """Handle RENEW_ACTOR_LEASE: grant a lease that ends no later than this node's own."""
         lease_s = min(LEASE_S - LEASE_MARGIN_S, self.own_until - now)
         if lease_s <= 0:
             return  # This node's lease has expired, so a successor may be taking over.

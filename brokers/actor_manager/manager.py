@@ -194,7 +194,8 @@ class Actor:
 
     @property
     def reported_state(self) -> str:
-        """The state that users see. It stays RESTARTING until the constructor of a restart returns."""
+        """The state that users see. It stays RESTARTING until the constructor of a restart
+        returns."""
         return RESTARTING if self.state == STARTING and self.incarnation else self.state
 
     @property
@@ -384,7 +385,8 @@ class Dispatcher:
     def claimed(
         self, actor_id: ActorId, worker: ProcessId, grant: Grant | None, *, in_host: bool
     ) -> None:
-        """Start an actor with the worker, or the resources in a shared worker, that it requested."""
+        """Start an actor with the worker, or the resources in a shared worker, that it
+        requested."""
         entering = None if in_host else self.hosts.arrived(actor_id, worker)
         if entering is not None:
             self.by_worker.setdefault(worker, set())
@@ -457,7 +459,8 @@ class Dispatcher:
             self._let_end(actor)
 
     def inherit(self, actor: Actor, dead_node: NodeId, cause: Cause) -> None:
-        """Take over an actor of a dead node. Without a worker, it restarts after worker_stopped()."""
+        """Take over an actor of a dead node. Without a worker, it restarts after
+        worker_stopped()."""
         self._add(actor)
         if actor.worker is not None:
             self.by_worker.setdefault(actor.worker, set()).add(actor.actor)
@@ -569,7 +572,8 @@ class Dispatcher:
             self._end(actor, cause or UNREFERENCED)
 
     def kill(self, actor_id: ActorId, cause: Cause, *, no_restart: bool) -> None:
-        """Handle KILL_ACTOR: end an incarnation now. Its worker is killed too, unless it is shared."""
+        """Handle KILL_ACTOR: end an incarnation now. Its worker is killed too, unless it is
+        shared."""
         actor = self.actors.get(actor_id)
         if actor is None:
             return

@@ -74,7 +74,7 @@ class ActorsElsewhere:
         self._members.send(owner_node, peer_messages.ACTOR_ASKED, self._last, actor)
 
     def said(self, owner_node: NodeId, request: int, incarnations: int, error_text: str) -> None:
-        """Handle ACTOR_SAID."""
+        """Handle ACTOR_REPLY."""
         pending = self._asked.get(request)
         if pending is None or pending[1] != owner_node:
             return  # The link was lost meanwhile, and the callback has already been called.

@@ -1,9 +1,9 @@
 """Replicates the actors that are to outlive their owner node to that node's successor.
 
 These are detached actors and actors with survives="node", if they have restarts left. After every
-change the owner node sends the actor's spec, incarnation, worker and journal location (ACTOR_KEPT),
-or says that the actor no longer qualifies (ACTOR_OVER). In a failover the successor takes the
-actors over from these replicas (brokers/failover/actors.py).
+change the owner node sends the actor's spec, incarnation, worker and journal location
+(REPLICATE_ACTOR), or says that the actor no longer qualifies (FORGET_ACTOR). In a failover the
+successor takes the actors over from these replicas (brokers/failover/actors.py).
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class Inheritance:
         arguments: bytes,
         *state: Any,
     ) -> Actor | None:
-        """Handle ACTOR_KEPT: store a replica, and return the one that it replaces."""
+        """Handle REPLICATE_ACTOR: store a replica, and return the one that it replaces."""
         actor = Actor(actor_id, owner, class_id, details, arguments)
         actor.incarnation, actor.restarts_left, place, actor.journal_at, job = state
         if place is not None:
@@ -121,7 +121,7 @@ class Inheritance:
         return actor
 
     def over(self, owner_node: NodeId, actor_id: ActorId) -> Actor | None:
-        """Handle ACTOR_OVER: remove and return a replica."""
+        """Handle FORGET_ACTOR: remove and return a replica."""
         replica = self.kept.get(owner_node, {}).pop(actor_id, None)
         return None if replica is None else self._forgot(replica[0])
 

@@ -63,7 +63,8 @@ class ActorWatchers:
         self._ask(actor, "the node that made it is not there")
 
     def _ask(self, actor: ActorId, cause: str) -> None:
-        """Subscribe at the actor's owner node. If it has none, report the actor dead with `cause`."""
+        """Subscribe at the actor's owner node. If it has none, report the actor dead with
+        `cause`."""
         owner_node = self._home(actor)
         if owner_node is None:
             self.homeless.add(actor)
@@ -139,7 +140,8 @@ class ActorWatchers:
             self._post.send(process, messages.PROCESS_DIED, worker, reason)
 
     def node_lost(self, node: NodeId, cause: str) -> None:
-        """Report the workers of a lost node as dead, and resubscribe to the actors that it owned."""
+        """Report the workers of a lost node as dead, and resubscribe to the actors that it
+        owned."""
         for worker in sorted(
             {each for _owner_node, each in self.by_place if node_of(each) == node}
         ):

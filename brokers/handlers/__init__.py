@@ -1,11 +1,13 @@
-"""Tables that dispatch the messages and commands of a node to its state machines.
+"""The dispatch tables between a node's messages, its state machines and their commands.
+
+These modules hold the logic that spans several packages. They see the node through the protocols in
+brokers/interfaces.py.
 
 Files (P = pure state machine, S = does I/O):
-
-    process_rpc.py       S  rules of calls from the unix streams
-    process_messages.py  S  rules of messages from the inbox
-    commands.py          S  what a machine's command does
-    process_death.py     S  what follows from the end of a process
-    fate_sharing.py      S  the detached actors that own work here, and what follows from their end
-    peer_messages.py     S  rules of messages from other nodes
+    process_rpc.py       S  handles the RPCs that processes send on their unix streams
+    process_messages.py  S  handles the messages that processes send to the node's inbox
+    peer_messages.py     S  handles the messages of other nodes
+    commands.py          S  carries out the commands of the state machines
+    process_death.py     S  cleans up after a dead process or an ended job
+    fate_sharing.py      S  ends the work of a detached actor when that actor dies
 """

@@ -1,8 +1,6 @@
-"""What the node does when a machine commands it.
+"""Carries out the commands of the scheduler, the actor manager and the object directory.
 
-What    perform_all() empties the command lists of scheduler, dispatcher and directory until all
-        are empty: performing one may produce another.
-Never   decides.
+One command may produce others, so perform_all() repeats until all three lists are empty.
 """
 
 from __future__ import annotations
@@ -30,11 +28,11 @@ if TYPE_CHECKING:
     from ..scheduling.spillback_handlers import Loans
 
 _EVENTS_MAX = 1000
-"""Of tasks that fail at once, so many are events: a whole queue may go with a node."""
+"""The limit on events for tasks that fail together. A whole queue may fail when a node is lost."""
 
 
 def perform_all(node: NodeParts) -> None:
-    """Perform every pending command, then answer who has waited for what they bring about."""
+    """Carry out all pending commands, send the replies that waited for them, and commit."""
     _perform_commands(node)
     while node.actor_ends.serve():
         _perform_commands(node)
@@ -47,26 +45,26 @@ def _perform_commands(node: NodeParts) -> None:
         for machine in (scheduler, actors):
             if machine.commands:
                 commands: list[Any] = machine.commands.take()
-                told: dict[bytes, list[Any]] = {}
+                states: dict[bytes, list[Any]] = {}
                 starts: dict[bytes, list[Any]] = {}
                 for command in commands:
                     kind = type(command)
                     if kind is manager.TellState:
-                        told.setdefault(command.process, []).append(_state_row(node, command))
+                        states.setdefault(command.process, []).append(_state_row(node, command))
                     elif kind is manager.Start:
                         _gather_start(node, command, starts)
                     else:
                         _PERFORM[kind](node, command)
-                _send_gathered(node, told, starts)
+                _send_gathered(node, states, starts)
         if objects.commands:
             perform_objects(node)
 
 
 def perform_objects(node: NodeParts) -> None:
-    """Perform what the directory alone has commanded so far."""
+    """Carry out the object directory's pending commands."""
     commands, node.objects.commands = node.objects.commands, []
     located: dict[bytes, list[Any]] = {}
-    elsewhere: list[types.Command] = []
+    remote: list[types.Command] = []
     for command in commands:
         if isinstance(command, types.Locate):
             if command.process == types.LINEAGE:
@@ -76,40 +74,40 @@ def perform_objects(node: NodeParts) -> None:
                 node.objects.copies.arrived(command.object)
                 continue
             if command.process == types.TAKEOVER:
-                continue  # Who is to have it looks for it when the home asks again.
-            asker = node.post.process_of(command.process)
-            row = (command.object, command.outcome, asker.locate_ticket if asker else 0)
+                continue  # The new holder fetches it when the owner node asks again.
+            requester = node.post.process_of(command.process)
+            row = (command.object, command.outcome, requester.locate_ticket if requester else 0)
             located.setdefault(command.process, []).append(row)
         elif isinstance(command, types.LocateTicket):
-            if (asker := node.post.process_of(command.process)) is not None:
-                asker.locate_ticket = max(asker.locate_ticket, command.ticket)
+            if (requester := node.post.process_of(command.process)) is not None:
+                requester.locate_ticket = max(requester.locate_ticket, command.ticket)
         elif type(command) in _PERFORM:
             _PERFORM[type(command)](node, command)
         else:
-            elsewhere.append(command)
-    if elsewhere and node.cluster is not None:
-        node.cluster.objects_elsewhere.perform(elsewhere)
+            remote.append(command)
+    if remote and node.cluster is not None:
+        node.cluster.objects_elsewhere.perform(remote)
     for process, rows in located.items():
         node.post.send(process, messages.LOCATED, rows)
 
 
 def _send_gathered(
     node: NodeParts,
-    told: dict[bytes, list[Any]],
+    states: dict[bytes, list[Any]],
     starts: dict[bytes, list[Any]],
 ) -> None:
     for worker, rows in starts.items():
         node.post.send(worker, messages.START_ACTOR, rows)
-    for process, rows in told.items():
+    for process, rows in states.items():
         death_notices.tell_states(node.post, process, rows)
 
 
-def _tell(node: NodeParts, line: outbox.Tell) -> None:
-    node.post.tell(line.peer, line.kind, *line.fields)
+def _tell(node: NodeParts, message: outbox.Tell) -> None:
+    node.post.tell(message.peer, message.kind, *message.fields)
 
 
-def _send(node: NodeParts, line: outbox.Send) -> None:
-    node.post.send(line.peer, line.kind, *line.fields, payloads=line.payloads)
+def _send(node: NodeParts, message: outbox.Send) -> None:
+    node.post.send(message.peer, message.kind, *message.fields, payloads=message.payloads)
 
 
 # -- scheduler -------------------------------------------------------------------------------------
@@ -140,7 +138,7 @@ def _run(node: NodeParts, command: scheduling.Run) -> None:
     if command.introduce:
         worker = node.workers.by_process.get(command.worker)
         if worker is not None:
-            worker.label = task_class.spec.name  # Its name, also where this is a second run.
+            worker.label = task_class.spec.name  # The plain name, even for a speculative attempt.
 
 
 def _look(node: NodeParts, command: scheduling.Look) -> None:
@@ -158,7 +156,7 @@ def _granted(node: NodeParts, command: scheduling.Granted) -> None:
     endpoint = None
     process = node.processes.by_id.get(command.worker or b"")
     if process is None:
-        command.worker = None  # It has died in this very wake.
+        command.worker = None  # The worker has died in this iteration.
     else:
         process.acquainted.add(command.client)
         endpoint = process.details["endpoint"]
@@ -180,18 +178,18 @@ def _fork(node: NodeParts, command: scheduling.Fork) -> None:
         except OSError as error:
             node.put_off(scheduling.Fork(command.env, command.count - done), error)
             return
-        # Its packages may have to be installed before it can say HELLO.
+        # The worker may have to install packages before it can send HELLO.
         node.processes.forked(worker.process, node.loop.now + setup_s(dict(command.env)))
-        takes_notes = worker.region >= 0
-        node.scheduler.worker_forked(worker.process, command.env, takes_notes=takes_notes)
+        has_task_log = worker.region >= 0
+        node.scheduler.worker_forked(worker.process, command.env, takes_notes=has_task_log)
 
 
-def kill_worker(node: NodeParts, identity: bytes) -> None:
-    """Kill a worker of ours, or have a borrowed one killed."""
-    if node.cluster is not None and node_of(identity) != node.process:
-        node.cluster.members.send(node_of(identity), peer_messages.END_WORKER, identity)
+def kill_worker(node: NodeParts, worker: bytes) -> None:
+    """Kill a local worker, or ask a remote worker's node to kill it."""
+    if node.cluster is not None and node_of(worker) != node.process:
+        node.cluster.members.send(node_of(worker), peer_messages.END_WORKER, worker)
     else:
-        node.workers.kill(identity)
+        node.workers.kill(worker)
 
 
 def _kill(node: NodeParts, command: scheduling.Kill) -> None:
@@ -204,14 +202,14 @@ def _tasks_failed(
     for item in items[:_EVENTS_MAX]:
         node.catalog.task_failed(client, first + item, name, str(error))
     node.catalog.sums.ran(name, False, ran=len(items), failed=len(items), busy_s=0.0)
-    found = outcome.error(encode_exception(error, where="node"))
-    node.post.send(client, messages.TASK_FAILED, first, items, found)
+    failure = outcome.error(encode_exception(error, where="node"))
+    node.post.send(client, messages.TASK_FAILED, first, items, failure)
 
 
 def _end_tasks(
     node: NodeParts, command: scheduling.Fail | scheduling.Unschedulable, error: Exception
 ) -> None:
-    """End tasks that can't run: who waits is their submitter, or who had lost their objects."""
+    """Fail tasks, and notify their submitter or the lineage reconstruction that ran them."""
     client, first, items = command.client, command.first, command.items
     if command.is_again:
         numbers = [first + item for item in items]
@@ -229,13 +227,13 @@ def _fail(node: NodeParts, command: scheduling.Fail) -> None:
 
 
 def _by_loans(perform: Callable[[Loans, Any], None]) -> Callable[[NodeParts, Any], None]:
-    """Return what performs a command that only a node among others gets."""
+    """Wrap the handler of a spillback command, which only occurs in a cluster."""
 
-    def obey(node: NodeParts, command: Any) -> None:
+    def handler(node: NodeParts, command: Any) -> None:
         if node.cluster is not None:
             perform(node.cluster.loans, command)
 
-    return obey
+    return handler
 
 
 def _unschedulable(node: NodeParts, command: scheduling.Unschedulable) -> None:
@@ -265,7 +263,8 @@ def _cancelled_early(node: NodeParts, command: scheduling.Cancelled) -> None:
 
 def _claimed(node: NodeParts, command: scheduling.Claimed) -> None:
     if command.worker not in node.scheduler.workers:
-        # It has died in this very wake. What it held is free, but for the share of a host.
+        # The worker has died in this iteration. That freed its resources, except a grant in a
+        # shared worker.
         if command.in_host and command.grant is not None:
             _release_grant(node, manager.ReleaseGrant(command.grant))
         node.dispatcher.claim_lost(command.actor)
@@ -273,7 +272,7 @@ def _claimed(node: NodeParts, command: scheduling.Claimed) -> None:
     node.dispatcher.claimed(command.actor, command.worker, command.grant, in_host=command.in_host)
 
 
-# -- dispatcher ------------------------------------------------------------------------------------
+# -- actor manager -------------------------------------------------------------------------------
 
 
 def _state_row(node: NodeParts, command: manager.TellState) -> list[Any]:
@@ -293,15 +292,21 @@ def _state_row(node: NodeParts, command: manager.TellState) -> list[Any]:
 
 
 def _begun_for(receiver: bytes, actor: manager.Actor) -> Any:
-    """Return the last call of a process that had begun in the life before; of a node's, by each."""
+    """Return the receiver's last call that had started in the actor's previous incarnation.
+
+    For a node, the result maps each of its processes to that call. None means unknown, and -1 that
+    the actor's journal deduplicates the calls.
+    """
     if actor.is_journaled:
         return -1
-    begun = actor.begun
-    if begun is None:
+    started_calls = actor.begun
+    if started_calls is None:
         return None
     if receiver == node_of(receiver):
-        return {caller: last for caller, last in begun.items() if node_of(caller) == receiver}
-    return begun.get(receiver, 0)
+        return {
+            caller: last for caller, last in started_calls.items() if node_of(caller) == receiver
+        }
+    return started_calls.get(receiver, 0)
 
 
 def _gather_start(node: NodeParts, command: manager.Start, starts: dict[bytes, list[Any]]) -> None:
@@ -353,7 +358,8 @@ def _record(node: NodeParts, command: manager.Record) -> None:
         node.estates.settled(command.actor)
     is_last_start = actor is None or (actor.state == manager.ALIVE and not actor.restarts_left)
     if is_last_start and (pins := node.estates.unpin_arguments(command.actor)):
-        # Deferred like any RELEASE: the worker's own HOLD of these objects may be unread yet.
+        # Deferred like any REMOVE_REF, because the worker's ADD_REF of these objects may still be
+        # unread.
         node.releases.append((types.ESTATE, pins, []))
     if actor is None:
         node.objects.actor_ended(command.actor)
@@ -372,7 +378,7 @@ def _forget_journal(node: NodeParts, actor: bytes) -> None:
     death = node.dispatcher.dead.get(actor)
     if death is None or not death.journal_at:
         return
-    remove_journal(node.directory, actor)  # The journal itself, or the home's copy of it.
+    remove_journal(node.directory, actor)  # The journal itself, or the owner node's replica.
     if death.journal_at != node.process and node.cluster is not None:
         node.cluster.members.send(death.journal_at, peer_messages.JOURNAL_OVER, actor)
 
@@ -397,14 +403,15 @@ def _give_journal(node: NodeParts, command: manager.GiveJournal) -> None:
     if actor.survives_node:
         node.cluster.journals.give(command.actor, command.host)
         return
-    # Its placement group has moved: a new state under the old name would be worse than none.
+    # The actor's placement group has moved. Restarting it without its state would be worse than
+    # failing.
     error = death_notices.journal_lost(actor, command.left_at)
     node.dispatcher.kill(
         command.actor, outcome.error(encode_exception(error, where="node")), no_restart=True
     )
 
 
-# -- directory -------------------------------------------------------------------------------------
+# -- object directory ----------------------------------------------------------------------------
 
 
 def _free_extent(node: NodeParts, command: types.FreeExtent) -> None:
@@ -418,16 +425,16 @@ def _delete_spilled(node: NodeParts, command: types.DeleteSpilled) -> None:
 
 
 def _restore(node: NodeParts, command: types.Restore) -> None:
-    identity = command.object
+    object_id = command.object
 
     def failed(error: Exception) -> None:
         is_lost = isinstance(error, errors.ObjectLostError)
-        if is_lost and node.objects.reconstruction.unreadable(identity):
+        if is_lost and node.objects.reconstruction.unreadable(object_id):
             return
-        found = outcome.error(encode_exception(error, where="node"))
-        node.objects.restore_failed(identity, found)
+        failure = outcome.error(encode_exception(error, where="node"))
+        node.objects.restore_failed(object_id, failure)
 
-    node.store.restore(identity, node.loop.now, failed)
+    node.store.restore(object_id, node.loop.now, failed)
 
 
 def _left_behind(node: NodeParts, command: types.LeftBehind) -> None:
@@ -469,12 +476,12 @@ _PERFORM: dict[type, Callable[[Any, Any], None]] = {
     types.Copied: _copied,
     types.Reconstruct: lambda node, _command: node.objects.reconstruction.serve(),
     types.RunAgain: object_recovery.run_again,
-    scheduling.Borrow: _by_loans(lambda loans, command: loans.borrow(command)),
-    scheduling.GiveBack: _by_loans(lambda loans, command: loans.give_back(command)),
-    scheduling.Lend: _by_loans(lambda loans, command: loans.lend(command)),
+    scheduling.Borrow: _by_loans(lambda handlers, command: handlers.borrow(command)),
+    scheduling.GiveBack: _by_loans(lambda handlers, command: handlers.give_back(command)),
+    scheduling.Lend: _by_loans(lambda handlers, command: handlers.lend(command)),
     scheduling.MoveActors: _move_actors,
-    scheduling.Offer: _by_loans(lambda loans, command: loans.offer(command)),
-    scheduling.LoanLost: _by_loans(lambda loans, command: loans.lost(command)),
+    scheduling.Offer: _by_loans(lambda handlers, command: handlers.offer(command)),
+    scheduling.LoanLost: _by_loans(lambda handlers, command: handlers.lost(command)),
     scheduling.Unschedulable: _unschedulable,
     scheduling.ClaimRefused: _claim_refused,
 }
@@ -490,7 +497,7 @@ def cancel(
     recursive: bool,
     name: str,
 ) -> None:
-    """CANCEL: remove a queued task, interrupt a running one, or kill its worker."""
+    """Handle CANCEL: remove a queued task, interrupt a running one, or kill its worker."""
     client = process.identity
     if worker is None:
         removed, worker = node.scheduler.cancel(client, first, item, force=force)
@@ -498,7 +505,7 @@ def cancel(
             _cancelled(node, client, first, item, name)
             return
     if worker is None:
-        return  # It has ended: its outcome stands.
+        return  # The task has finished, so its outcome stands.
     if force:
         node.scheduler.forgive(worker, client, first, item)
         _cancelled(node, client, first, item, name)

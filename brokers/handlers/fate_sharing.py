@@ -19,29 +19,26 @@ from ..scheduling.scheduler import Scheduler
 
 
 class Owners:
-    """The actors that own something on one node.
+    """The actors that own work on one node.
 
     Args:
-        node: this one.
-        scheduler: knows the environment of each worker.
-        dispatcher: has the actors whose home is this node.
-        on_end: called with an owner, in hex, that is dead.
+        on_end: called with a dead owner, in hex.
     """
 
     def __init__(
         self,
         node: NodeId,
         scheduler: Scheduler,
-        dispatcher: Dispatcher,
+        actor_manager: Dispatcher,
         on_end: Callable[[str], None],
     ) -> None:
         self._node = node
         self._scheduler = scheduler
-        self._dispatcher = dispatcher
+        self._dispatcher = actor_manager
         self._on_end = on_end
         self._watched: set[ActorId] = set()
         self.watchers: ActorWatchers | None = None
-        """Set where there may be other nodes."""
+        """Set if the node is in a cluster."""
 
     def of(self, process: Process, creator: ActorId = b"") -> str:
         """Return the owner of what a process creates, in hex, and watch that owner.
@@ -66,8 +63,8 @@ class Owners:
             self.watchers.watch(self._node, actor)
 
     def sweep(self) -> None:
-        """End what belongs to the owners that have died since the last sweep."""
-        # The watchers forget an actor when they learn of its death, or when its home is here.
+        """End the work of the owners that have died since the last tick."""
+        # The subscriptions drop an actor when it dies, or when this node becomes its owner node.
         remote = () if self.watchers is None else self.watchers.by_actor
         local = self._dispatcher.actors
         dead = [each for each in self._watched if each not in local and each not in remote]

@@ -1,10 +1,9 @@
-"""What this node does at the word of other nodes.
+"""The node's handlers for the messages of other nodes.
 
-What    A table with who obeys each message: mostly a method of the room whose subject it is. A rule
-        gets who speaks, the fields as the message's row has them (zray/protocol/peer_messages.py),
-        and the payloads.
-Never   believes a node that is not a member in anything but who it is; opens what processes say to
-        each other, or what the GCS and its sessions do.
+Each message is validated and authorized first (brokers/peers/validation.py). Its handler then gets
+the sender, the fields in the order of zray/protocol/peer_messages.py, and the payloads. A peer that
+is not a member may send only the messages in open_handlers(). Relayed envelopes and GCS frames are
+passed on unopened.
 """
 
 from __future__ import annotations
@@ -42,27 +41,29 @@ if TYPE_CHECKING:
 
 _RELAY = link.LINK_ROWS[link.RELAY]
 _CARRIED = frozenset((link.RELAY, link.GCS_VOTER))
-"""What passes through this node and changes nothing in it."""
+"""The messages that only pass through this node and change none of its state."""
 _LIFELINE = frozenset(
     (
         *(messages.RECLAIM, messages.INTERRUPT, messages.SUPERSEDED),
         *(messages.END_ACTOR, messages.EXIT),
     )
 )
-"""What a borrower may tell a worker."""
+"""The control messages that a requester may send to a granted worker."""
 _NOT_FOR_GATEWAYS = frozenset(("log", "find"))
-"""What workers print and nodes say may be anything; who only calls actors is to see none of it."""
+"""The queries that a gateway may not make. Logs may contain anything, and a gateway is only meant
+to call actors."""
 
 
 def handle(cluster: ClusterParts, sender: Sender, header: bytes, payloads: list[Payload]) -> None:
-    """Obey one message; what is malformed ends its link and is counted, never fatal.
+    """Validate and dispatch one message. An invalid message is counted and is never fatal.
 
-    A message left out would make all that come after it wrong.
+    A protocol breach ends the sender's link, because skipping one message would invalidate those
+    after it.
     """
     try:
         if cluster.early_words.waiting and _follows(cluster, (sender, header, payloads)):
             return
-        # Known by its bytes, because most messages are these.
+        # The fast path: most messages are a single RELAY, which its header bytes identify.
         if header == RELAY_ONE and len(payloads) == 1:
             member = cluster.members.get(sender.peer)
             if member is not None and member.role is sender.role is Role.NODE:
@@ -71,15 +72,15 @@ def handle(cluster: ClusterParts, sender: Sender, header: bytes, payloads: list[
         message = _unpacked(cluster, sender, header)
         if message is None:
             return
-        own, homes_of = cluster.node.process, cluster.membership.homes_of
-        row = check_link_message(message, len(payloads), sender.peer, own, homes_of=homes_of)
+        own, represented_by = cluster.node.process, cluster.membership.homes_of
+        row = check_link_message(message, len(payloads), sender.peer, own, homes_of=represented_by)
         if row.kind not in _CARRIED:
             cluster.node.loop.stirred = True
         if row is not _RELAY:
-            rule = cluster.open_rules.get(row.kind)
-            if rule is not None:
+            handler = cluster.open_rules.get(row.kind)
+            if handler is not None:
                 check_role(row, sender.role, message, sender.peer)
-                rule(sender, *message[frames.FIELDS], *payloads)
+                handler(sender, *message[frames.FIELDS], *payloads)
                 return
         member = cluster.members.get(sender.peer)
         if member is None:
@@ -98,7 +99,7 @@ def handle(cluster: ClusterParts, sender: Sender, header: bytes, payloads: list[
         cluster.refused += 1
         cluster.node.loop.stirred = True
         cluster.refusals.shut_out(sender, str(error))
-    except Exception as error:  # A broken node must not end this one.
+    except Exception as error:  # A broken peer must not take this node down.
         cluster.refused += 1
         if cluster.refused < 100:
             print(f"refused a message of node {sender.peer.hex()}: {error!r}", flush=True)
@@ -107,9 +108,10 @@ def handle(cluster: ClusterParts, sender: Sender, header: bytes, payloads: list[
 
 
 def _is_early(cluster: ClusterParts, message: LinkMessage) -> bool:
-    """Whether a message may be that of a successor, and waits until that is known.
+    """Defer a message that may come from a successor. Return whether the caller must skip it.
 
-    That of one that was lost is void, like all it says until it hears of that.
+    A message from a lost node is dropped instead, like everything that it sends until it notices
+    the loss.
     """
     sender, header, _payloads = message
     member = cluster.members.get(sender.peer)
@@ -124,22 +126,23 @@ def _is_early(cluster: ClusterParts, message: LinkMessage) -> bool:
 
 
 def _follows(cluster: ClusterParts, message: LinkMessage) -> bool:
-    """Whether a message waits behind such a one.
+    """Defer a message if earlier ones of its sender are deferred. Return whether it was.
 
-    What the GCS says does not, and comes from the head: it is what the others wait for.
+    GCS messages are never deferred: they may come from the same node, and the deferred messages
+    wait for them.
     """
     sender, header, _payloads = message
-    early, peer = cluster.early_words, sender.peer
-    if peer not in early.waiting or frames.unpack(header)[frames.KIND] in cluster.open_rules:
+    deferred, peer = cluster.early_words, sender.peer
+    if peer not in deferred.waiting or frames.unpack(header)[frames.KIND] in cluster.open_rules:
         return False
-    follows = early.follows(message)
-    if follows and early.overflows(peer):
-        cluster.lost(peer, "it has said too much in the name of a dead node")
-    return follows
+    is_deferred = deferred.follows(message)
+    if is_deferred and deferred.overflows(peer):
+        cluster.lost(peer, "it has sent too much in the name of a dead node")
+    return is_deferred
 
 
 def _unpacked(cluster: ClusterParts, sender: Sender, header: bytes) -> list[Any] | None:
-    """Return a header's fields, None of a greeting in another version: that was answered."""
+    """Unpack a header. Return None for a LINK_HELLO of another version, which is rejected here."""
     try:
         return frames.unpack(header)
     except errors.RemoteProtocolError as error:
@@ -148,14 +151,14 @@ def _unpacked(cluster: ClusterParts, sender: Sender, header: bytes) -> list[Any]
         raise BreachError(str(error)) from None
 
 
-# -- of anybody with a key -------------------------------------------------------------------------
+# -- from any peer with a valid key --------------------------------------------------------------
 
 
 def open_rules(cluster: ClusterParts) -> Rules:
-    """Return who obeys what is heard of who is no member; a rule gets the Sender.
+    """Return the handlers for messages that need no membership. Each handler gets the Sender.
 
-    The GCS says who is a member, so it speaks with all; of the list of keys it is the key that
-    counts.
+    The GCS decides membership, so its traffic must be possible before that. An update of the key
+    list is authorized by the sender's key alone.
     """
     return {
         link.LINK_HELLO: cluster.welcome,
@@ -171,7 +174,7 @@ def _gcs_call(
     cluster: ClusterParts, sender: Sender, offset: int, nbytes: int, piece: Payload
 ) -> None:
     if cluster.gcs_relay is None:
-        raise errors.RemoteProtocolError("GCS_CALL to a node without a GCS process")
+        raise errors.RemoteProtocolError("GCS_REQUEST to a node without a GCS process")
     cluster.gcs_relay.call(sender, offset, nbytes, bytes(piece))
 
 
@@ -179,7 +182,7 @@ def _gcs_voter(
     cluster: ClusterParts, sender: Sender, address: str, offset: int, nbytes: int, piece: Payload
 ) -> None:
     if cluster.gcs_relay is None:
-        raise errors.RemoteProtocolError("GCS_VOTER to a node without a GCS process")
+        raise errors.RemoteProtocolError("GCS_RAFT to a node without a GCS process")
     cluster.gcs_relay.voters.take(sender, address, offset, nbytes, bytes(piece))
 
 
@@ -187,22 +190,22 @@ def _gcs_answer(
     cluster: ClusterParts, sender: Sender, offset: int, nbytes: int, piece: Payload
 ) -> None:
     if cluster.gcs is None:
-        raise errors.RemoteProtocolError("GCS_ANSWER to a node that knows of no GCS")
+        raise errors.RemoteProtocolError("GCS_REPLY to a node that knows of no GCS")
     cluster.gcs.take(sender.peer, offset, nbytes, bytes(piece))
 
 
-# -- of members ------------------------------------------------------------------------------------
+# -- from members --------------------------------------------------------------------------------
 
 
 def link_rules(cluster: ClusterParts) -> Rules:
-    """Return who obeys what a member says; a rule gets its id."""
+    """Return the handlers for the messages of members. Each handler gets the sender's node id."""
     node = cluster.node
     groups, lineage, queries = node.placement_groups, cluster.lineage, node.queries
     return {
         **object_rules(cluster),
         **actor_rules(cluster),
         **work_rules(cluster),
-        link.INHERITS: partial(_inherits, cluster),  # Of objects, and of actors as well.
+        link.INHERITS: partial(_inherits, cluster),  # For both objects and actors.
         link.JOB_ENDED: lambda _peer, job: job_left(node, job),
         link.OWNED_JOB: partial(_owned_job, node),
         link.OUTPUT: partial(_output, node),
@@ -223,15 +226,17 @@ def link_rules(cluster: ClusterParts) -> Rules:
     }
 
 
-def _inherits(cluster: ClusterParts, successor: NodeId, homes: list[NodeId]) -> None:
-    """INHERITS: who needs what was at home at dead nodes asks their successor."""
-    cluster.successors.said(successor, homes)
-    cluster.objects_elsewhere.takeovers.offered(successor, homes)
+def _inherits(cluster: ClusterParts, successor: NodeId, dead_nodes: list[NodeId]) -> None:
+    """Handle FAILOVER_BEGIN: direct requests for the dead nodes' objects and actors to the
+    successor.
+    """
+    cluster.successors.said(successor, dead_nodes)
+    cluster.objects_elsewhere.takeovers.offered(successor, dead_nodes)
     cluster.inherited_actors.look()
 
 
 def _relay(cluster: ClusterParts, member: Member, envelopes: list[Payload]) -> None:
-    """RELAY: hand over what a member's processes say to those of this node."""
+    """Handle RELAY: deliver a member's envelopes to local processes."""
     if member.role is not Role.NODE:
         authorization.check_sources(member.role, member.node, envelopes)
     if member.role is Role.GATEWAY:
@@ -250,88 +255,86 @@ def _owned_job(node: NodeParts, _peer: bytes, owner: bytes | None, job: dict[str
 
 
 def _output(node: NodeParts, peer: bytes, job: str, lines: list[list[Any]]) -> None:
-    where = f", node {peer.hex()[:8]}"
-    node.printed.show(job, [(f"{who}{where}", *rest) for who, *rest in lines])
+    suffix = f", node {peer.hex()[:8]}"
+    node.printed.show(job, [(f"{label}{suffix}", *rest) for label, *rest in lines])
 
 
 def _query(
-    cluster: ClusterParts, peer: bytes, request: int, what: str, about: dict[str, Any]
+    cluster: ClusterParts, peer: bytes, request: int, query: str, arguments: dict[str, Any]
 ) -> None:
-    if what in _NOT_FOR_GATEWAYS and cluster.members[peer].role is Role.GATEWAY:
-        raise errors.RemoteProtocolError(f"a gateway asks for {what!r}")
-    cluster.node.queries.asked(peer, request, what, about)
+    if query in _NOT_FOR_GATEWAYS and cluster.members[peer].role is Role.GATEWAY:
+        raise errors.RemoteProtocolError(f"a gateway asks for {query!r}")
+    cluster.node.queries.asked(peer, request, query, arguments)
 
 
 def _group_ask(
-    node: NodeParts, peer: bytes, what: str, group: bytes, attempt: int, wanted: list[list[Any]]
+    node: NodeParts, peer: bytes, op: str, group: bytes, attempt: int, requested: list[list[Any]]
 ) -> None:
-    bundles = {index: read_request(units) for index, units in wanted}
-    node.placement_groups.asked(peer, what, group, attempt, bundles)
+    bundles = {index: read_request(units) for index, units in requested}
+    node.placement_groups.asked(peer, op, group, attempt, bundles)
 
 
 # -- objects ---------------------------------------------------------------------------------------
 
 
 def object_rules(cluster: ClusterParts) -> Rules:
-    """Return who obeys what members say of objects."""
-    directory, elsewhere = cluster.node.objects, cluster.objects_elsewhere
+    directory, remote_objects = cluster.node.objects, cluster.objects_elsewhere
     return {
-        messages.HOLD: lambda peer, objects, _certain: elsewhere.hold(peer, objects),
+        messages.HOLD: lambda peer, objects, _certain: remote_objects.hold(peer, objects),
         messages.RELEASE: directory.release,
-        link.HOLDS_COUNTED: elsewhere.counted,
+        link.HOLDS_COUNTED: remote_objects.counted,
         link.STORED_AT: partial(_stored_at, cluster.node),
         link.LOCATE_FOREIGN: directory.locate,
-        link.FOUND: elsewhere.found,
-        link.VALUE: elsewhere.value,
+        link.FOUND: remote_objects.found,
+        link.VALUE: remote_objects.value,
         link.COPY_GONE: directory.copy_gone,
         link.TAKE_OVER: directory.evacuation.take_over,
-        link.INHERITS: elsewhere.takeovers.offered,
-        link.HOLDINGS: elsewhere.takeovers.told,
-        link.ENTRUST: partial(_entrust, elsewhere),
-        link.ENTRUSTED: partial(_entrusted, elsewhere),
-        link.INHERITED: elsewhere.takeovers.opened,
+        link.INHERITS: remote_objects.takeovers.offered,
+        link.HOLDINGS: remote_objects.takeovers.told,
+        link.ENTRUST: partial(_entrust, remote_objects),
+        link.ENTRUSTED: partial(_entrusted, remote_objects),
+        link.INHERITED: remote_objects.takeovers.opened,
     }
 
 
-def _stored_at(node: NodeParts, peer: bytes, identity: bytes, nbytes: int, holder: bytes) -> None:
-    if holder == node.process and object_recovery.is_spare(node, identity, peer):
-        node.objects.commands.append(ReleaseAt(peer, identity))
+def _stored_at(node: NodeParts, peer: bytes, object_id: bytes, nbytes: int, holder: bytes) -> None:
+    if holder == node.process and object_recovery.is_spare(node, object_id, peer):
+        node.objects.commands.append(ReleaseAt(peer, object_id))
         return
-    node.objects.stored_at(peer, identity, nbytes, holder)
+    node.objects.stored_at(peer, object_id, nbytes, holder)
     if nbytes >= 0:
-        object_recovery.made_there(node, peer, identity)
+        object_recovery.made_there(node, peer, object_id)
 
 
 def _entrust(
-    elsewhere: ObjectsElsewhere, peer: NodeId, rows: list[Entrusted], is_leaving: bool
+    remote_objects: ObjectsElsewhere, peer: NodeId, rows: list[Entrusted], is_leaving: bool
 ) -> None:
     if is_leaving:
-        elsewhere.takeovers.entrusted(peer, rows)
+        remote_objects.takeovers.entrusted(peer, rows)
     else:
-        elsewhere.copies.entrusted(peer, rows)
+        remote_objects.copies.entrusted(peer, rows)
 
 
-def _entrusted(elsewhere: ObjectsElsewhere, peer: NodeId, objects: list[ObjectId]) -> None:
-    elsewhere.takeovers.kept(peer, objects)
-    elsewhere.copies.copied(peer, objects)
+def _entrusted(remote_objects: ObjectsElsewhere, peer: NodeId, objects: list[ObjectId]) -> None:
+    remote_objects.takeovers.kept(peer, objects)
+    remote_objects.copies.copied(peer, objects)
 
 
 # -- actors ----------------------------------------------------------------------------------------
 
 
 def actor_rules(cluster: ClusterParts) -> Rules:
-    """Return who obeys what members say of actors, and of the processes that these live in."""
-    node, hosting, watchers = cluster.node, cluster.hosting, cluster.watchers
+    node, leases, subscriptions = cluster.node, cluster.hosting, cluster.watchers
     return {
         messages.WATCH_ACTOR: partial(_watch_actor, node),
         messages.KILL_ACTOR: partial(_kill_actor, node),
-        messages.ACTOR_STATE: lambda _peer, states: watchers.heard(states),
-        messages.PROCESS_DIED: watchers.worker_died,
+        messages.ACTOR_STATE: lambda _peer, states: subscriptions.heard(states),
+        messages.PROCESS_DIED: subscriptions.worker_died,
         link.ACTOR_ASKED: partial(_actor_asked, cluster),
         link.ACTOR_SAID: cluster.actors_elsewhere.said,
-        link.HOST_RENEW: hosting.renew,
-        link.HOST_RENEWED: hosting.renewed,
-        link.HOSTS_ENDED: hosting.hosts_ended,
+        link.HOST_RENEW: leases.renew,
+        link.HOST_RENEWED: leases.renewed,
+        link.HOSTS_ENDED: leases.hosts_ended,
         link.ACTOR_KEPT: cluster.inherited_actors.keep,
         link.ACTOR_OVER: cluster.inherited_actors.over,
         link.ADOPT: cluster.inherited_actors.adopted,
@@ -353,8 +356,8 @@ def _kill_actor(node: NodeParts, _peer: bytes, actor: bytes, no_restart: bool) -
     )
 
 
-def _journal_over(cluster: ClusterParts, home: NodeId, actor: ActorId) -> None:
-    cluster.journals.over(home, actor)
+def _journal_over(cluster: ClusterParts, owner_node: NodeId, actor: ActorId) -> None:
+    cluster.journals.over(owner_node, actor)
     cluster.node.estates.settled(actor)
 
 
@@ -369,29 +372,28 @@ def _journal_part(
     take(peer, actor, part)
 
 
-def _actor_asked(cluster: ClusterParts, peer: bytes, question: int, actor: bytes) -> None:
+def _actor_asked(cluster: ClusterParts, peer: bytes, request: int, actor: bytes) -> None:
     node = cluster.node
 
-    def settled(lives: int, error: Exception | None) -> None:
-        refusal = "" if error is None else str(error)
-        cluster.members.send(peer, link.ACTOR_SAID, question, lives, refusal)
+    def settled(incarnations: int, error: Exception | None) -> None:
+        error_text = "" if error is None else str(error)
+        cluster.members.send(peer, link.ACTOR_SAID, request, incarnations, error_text)
 
     node.shared_tables.after_registration(
         actor, lambda: node.actor_ends.when_settled(actor, node.loop.now, settled)
     )
 
 
-# -- work for each other ---------------------------------------------------------------------------
+# -- spillback -----------------------------------------------------------------------------------
 
 
 def work_rules(cluster: ClusterParts) -> Rules:
-    """Return who obeys what members say of workers that one has lent the other."""
-    node, loans = cluster.node, cluster.loans
+    node, spillback = cluster.node, cluster.loans
     scheduler = node.scheduler
     return {
-        link.OFFER: loans.offered,
-        link.BORROW: loans.asked,
-        link.LENT: loans.answered,
+        link.OFFER: spillback.offered,
+        link.BORROW: spillback.asked,
+        link.LENT: spillback.answered,
         link.GIVE_BACK: partial(_give_back, cluster),
         link.WANTED_BACK: lambda _peer, worker, if_idle: scheduler.borrowing.want_back(
             worker, if_idle=if_idle
@@ -407,10 +409,10 @@ def work_rules(cluster: ClusterParts) -> Rules:
 
 
 def _give_back(cluster: ClusterParts, peer: bytes, worker: bytes, spent: bool) -> None:
-    lending = cluster.node.scheduler.lending
-    if lending.is_lent_to(peer, worker):
+    grants = cluster.node.scheduler.lending
+    if grants.is_lent_to(peer, worker):
         cluster.hosting.given_back(worker)
-        lending.given_back(peer, worker, spent=spent)
+        grants.given_back(peer, worker, spent=spent)
 
 
 def _to_worker(cluster: ClusterParts, peer: bytes, worker: bytes, *payloads: Payload) -> None:
@@ -422,33 +424,33 @@ def _to_worker(cluster: ClusterParts, peer: bytes, worker: bytes, *payloads: Pay
 
 def _tell_worker(node: NodeParts, peer: bytes, worker: bytes, packed: bytes) -> None:
     if node.scheduler.lending.is_lent_to(peer, worker):
-        told = _inside(packed)
-        if told[frames.KIND] not in _LIFELINE:
-            raise BreachError("TELL_WORKER of something else than its work")
-        node.post.tell(worker, told[frames.KIND], *told[frames.FIELDS])
+        message = _inside(packed)
+        if message[frames.KIND] not in _LIFELINE:
+            raise BreachError("CONTROL_WORKER with a message that is not about its work")
+        node.post.tell(worker, message[frames.KIND], *message[frames.FIELDS])
 
 
 def _from_worker(cluster: ClusterParts, _peer: bytes, worker: bytes, packed: bytes) -> None:
     process = cluster.borrowed.get(worker)
     if process is None:
-        return  # It was given back, or its death was told of, while this was on its way.
+        return  # The worker was returned or reported dead while this was in transit.
     _version, kind, _payload_count, *fields = _inside(packed)
     if kind in WORK_MAIL:
         MAIL_RULES[kind](cluster.node, process, [], *fields)
     elif kind in WORK_CALLS:
         cluster.node.told_rules[kind](worker, *fields)
     else:
-        raise BreachError("FROM_WORKER of something else than its work")
+        raise BreachError("FROM_WORKER with a message that is not about its work")
 
 
 def _inside(packed: bytes) -> list[Any]:
-    """Return the message of a worker's stream that another node has passed on."""
+    """Unpack and validate a message for or from a worker that another node has forwarded."""
     try:
-        told = frames.unpack(packed)
-        check_fields(told)
+        message = frames.unpack(packed)
+        check_fields(message)
     except errors.RemoteProtocolError as error:
         raise BreachError(f"a malformed message is passed on: {error}") from None
-    return told
+    return message
 
 
 def _worker_died(
@@ -456,11 +458,13 @@ def _worker_died(
     _peer: bytes,
     worker: bytes,
     reason: str,
-    begun: Any,
-    lacks_memory: bool,
+    started_calls: Any,
+    out_of_memory: bool,
 ) -> None:
     may_run = not cluster.hosting.is_settled(worker)
-    cluster.loans.worker_died(worker, reason, begun, lacks_memory=lacks_memory, may_run=may_run)
+    cluster.loans.worker_died(
+        worker, reason, started_calls, lacks_memory=out_of_memory, may_run=may_run
+    )
     cluster.hosting.borrowed_died(worker)
 
 

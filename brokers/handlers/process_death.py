@@ -1,8 +1,8 @@
-"""What follows from the death of a process: its work, its objects, its actors, its files.
+"""Cleans up after a dead process: its tasks, objects, actors and files.
 
-What    process_gone() forgets a process of this node; tell_of_death() tells the machines and all
-        who had dealings with it, which is the whole of it for a worker of another node.
-Never   finds out that a process is dead: the end of its lifeline, or of its node's, says so.
+The end of file on a control channel reports the death of a local process. process_died() then
+handles its last RPCs, frees its local resources and calls announce_death(), which notifies the
+state machines and the other processes. A remote worker needs only announce_death().
 """
 
 from __future__ import annotations
@@ -35,84 +35,87 @@ if TYPE_CHECKING:
     from ..processes.worker_pool import WorkerProcess
 
 
-def process_gone(node: NodeParts, identity: bytes, reason: str) -> None:
-    """A driver or worker is dead: everything derives from this one fact."""
-    process = node.processes.by_id.get(identity)
-    if node.embedded and process is not None and set(node.processes.drivers) == {identity}:
-        # Everything ends with it: telling ten thousand actors one by one would take longer.
+def process_gone(node: NodeParts, process_id: bytes, reason: str) -> None:
+    """Handle the death of a local driver or worker."""
+    process = node.processes.by_id.get(process_id)
+    if node.embedded and process is not None and set(node.processes.drivers) == {process_id}:
+        # The whole node ends with its driver. That is faster than ending ten thousand actors one by
+        # one.
         node.loop.stop("its driver has ended")
         return
-    # The same of its workers when it stops: nothing of it stays, and no other node is to know.
-    all_ends = node.embedded and node.cluster is None and node.loop.stopping is not None
+    # A stopping embedded node skips the cleanup of its workers too: no state survives it, and no
+    # other node needs to know.
+    skips_cleanup = node.embedded and node.cluster is None and node.loop.stopping is not None
     if process is not None and process.calls is not None:
-        # Its last words were accepted by the kernel before it died.
-        words, process.calls = process.calls, None
-        node.loop.unwatch(words.fileno())
+        # The kernel accepted the process's last RPCs before it died, so they can still be read.
+        stream, process.calls = process.calls, None
+        node.loop.unwatch(stream.fileno())
         received: list[bytes] = []
         with contextlib.suppress(errors.RemoteProtocolError):
-            received, _alive = words.drain()
+            received, _alive = stream.drain()
         for packed in node.own_calls(process, received):
             node.handle_call(process, packed)
         node.early.hear_out(process)
         if node.cluster is not None:
             node.cluster.relays.hear_out(process)
-        words.close()
-        if not all_ends:
-            # An actor that ended itself has its own cause: that must be told before the death.
+        stream.close()
+        if not skips_cleanup:
+            # An actor that exited by itself has its own cause, which must be announced before the
+            # death.
             perform_all(node)
-    if process is not None and not all_ends:
-        node.store.retain_mapped(identity)
-    worker = node.workers.forget(identity)
-    starting = node.scheduler.workers.get(identity)
-    if worker is not None and starting is not None and starting.state == "STARTING":
-        # Somebody's kill -9 says nothing about whether workers can start.
+    if process is not None and not skips_cleanup:
+        node.store.retain_mapped(process_id)
+    worker = node.workers.forget(process_id)
+    worker_state = node.scheduler.workers.get(process_id)
+    if worker is not None and worker_state is not None and worker_state.state == "STARTING":
+        # An external kill -9 does not show that workers fail to start.
         status = worker.status
         killed = status is not None and os.WIFSIGNALED(status)
-        starting.blameless = killed and os.WTERMSIG(status or 0) == signal.SIGKILL
+        worker_state.blameless = killed and os.WTERMSIG(status or 0) == signal.SIGKILL
     if worker is not None and worker.refusal:
         reason = f"it could not be forked: {worker.refusal}"
-    elif starting is not None and starting.ended_for:
-        reason = starting.ended_for
+    elif worker_state is not None and worker_state.ended_for:
+        reason = worker_state.ended_for
     elif worker is not None and not reason:
         reason = describe_exit(worker.status, worker.last_line)
     elif process is not None and not reason:
         reason = "it has closed its session" if process.said_goodbye else "it has ended"
-    node.processes.leave(identity)
-    node.process_questions.process_left(identity)
-    node.processes.by_routing_id.pop(node.routing_id(identity), None)
+    node.processes.leave(process_id)
+    node.process_questions.process_left(process_id)
+    node.processes.by_routing_id.pop(node.routing_id(process_id), None)
     if process is not None:
         node.loop.unwatch(process.lifeline.fileno())
         process.lifeline.close()
     if process is not None and process.role == "observer":
         return
-    begun = None if worker is None else _begun_calls(node, worker)
-    noted = None
-    if worker is not None and starting is not None:
-        if _has_run_once(node, starting):
-            noted = node.workers.noted_tasks(worker)
-        if _has_crashed(worker, starting) and _is_told_of(node, identity):
-            _died(node, WORKER_DIED, worker.label, reason, worker=identity, process=process)
-    if not all_ends:
-        tell_of_death(node, identity, reason, process, begun=begun, noted=noted)
+    started_calls = None if worker is None else _begun_calls(node, worker)
+    task_log = None
+    if worker is not None and worker_state is not None:
+        if _has_run_once(node, worker_state):
+            task_log = node.workers.noted_tasks(worker)
+        if _has_crashed(worker, worker_state) and _is_told_of(node, process_id):
+            _died(node, WORKER_DIED, worker.label, reason, worker=process_id, process=process)
+    if not skips_cleanup:
+        tell_of_death(node, process_id, reason, process, begun=started_calls, noted=task_log)
     if node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX and not (worker and worker.refusal):
-        # Where there was no room for it, there may be soon.
+        # A failed fork does not stop the node, because the resources may soon be available.
         node.loop.stop(
             f"{WORKER_STARTS_FAILED_MAX} workers in a row died while they started; the"
             f" last one: {reason}"
         )
-    node.peers.drop(identity)
-    node_directory.remove_mailbox(node.directory, identity)
+    node.peers.drop(process_id)
+    node_directory.remove_mailbox(node.directory, process_id)
 
 
-def _has_crashed(worker: WorkerProcess, known: WorkerState) -> bool:
-    """Whether a worker has ended that nobody had told to."""
-    if worker.killed or known.blameless or known.retiring:
+def _has_crashed(worker: WorkerProcess, worker_state: WorkerState) -> bool:
+    """Return whether a worker has failed, rather than been told to end."""
+    if worker.killed or worker_state.blameless or worker_state.retiring:
         return False
-    return bool(worker.status or worker.refusal or known.outstanding)
+    return bool(worker.status or worker.refusal or worker_state.outstanding)
 
 
 def _is_told_of(node: NodeParts, worker: bytes) -> bool:
-    """Whether a worker's death is not that of the actors that lived there, which are told of."""
+    """Return whether to record the crash as a worker death. Otherwise its actors' deaths cover it."""
     return not node.dispatcher.by_worker.get(worker) or node.dispatcher.may_restart(worker)
 
 
@@ -130,34 +133,35 @@ def _died(
 
 
 def _has_run_once(node: NodeParts, worker: WorkerState) -> bool:
-    """Whether it was given tasks that must not run twice."""
+    """Return whether a worker was given any task that must run at most once."""
     classes = node.scheduler.classes
     return any(key in classes and classes[key].runs_once for key in worker.known)
 
 
 def _begun_calls(node: NodeParts, worker: WorkerProcess) -> Begun | None:
-    """Return what calls of actors had begun there, where actors of it may have another life."""
-    is_lent = node.cluster is not None and node.cluster.loans.hosts_for_others(worker.process)
-    if not is_lent and not node.dispatcher.may_restart(worker.process):
+    """Return the actor calls that had started in a dead worker, if its actors may restart."""
+    is_granted = node.cluster is not None and node.cluster.loans.hosts_for_others(worker.process)
+    if not is_granted and not node.dispatcher.may_restart(worker.process):
         return None
-    begun = node.workers.begun_calls(worker)
-    if is_lent and node.cluster is not None:
-        node.cluster.loans.had_begun(worker.process, begun)
-    return begun
+    started_calls = node.workers.begun_calls(worker)
+    if is_granted and node.cluster is not None:
+        node.cluster.loans.had_begun(worker.process, started_calls)
+    return started_calls
 
 
-def _may_tell(node: NodeParts, identity: bytes, other: bytes) -> bool:
-    """Whether another node believes this one: a client's word is good for its own processes alone.
+def _may_tell(node: NodeParts, process_id: bytes, other: bytes) -> bool:
+    """Return whether this node may report a death to `other`.
 
-    Those who call a client's actors hear of the worker's end by the state of the actors.
+    Other nodes trust a client only about its own processes. The callers of a client's actors learn
+    of a worker's death from the actors' state instead.
     """
-    is_foreign = node_of(identity) != node.process != node_of(other)
+    is_foreign = node_of(process_id) != node.process != node_of(other)
     return not is_foreign or node.role is Role.NODE
 
 
 def tell_of_death(
     node: NodeParts,
-    identity: bytes,
+    process_id: bytes,
     reason: str,
     process: Process | None,
     *,
@@ -165,72 +169,71 @@ def tell_of_death(
     begun: Begun | None = None,
     noted: NotedTasks | None = None,
 ) -> None:
-    """Tell the machines, and who had dealings with it.
+    """Notify the state machines and all interested processes of a death.
 
     Args:
-        node: whose process it was, or who had borrowed it.
-        identity: of the process.
-        reason: of its death.
-        process: what the node knew of it, where it had joined.
-        may_run: it is out of reach.
-        begun: the calls of actors that had begun there; None: nobody knows.
-        noted: what it had noted of tasks that must not run twice; None: nobody knows.
+        node: the process's own node, or the node that had leased the worker.
+        process: the process's record, or None if it never completed the handshake.
+        may_run: the worker is only unreachable and may still be running.
+        started_calls: the actor calls that had started in the worker; None if unknown.
+        task_log: the worker's log of at-most-once tasks; None if unknown.
     """
-    text = f"worker {identity.hex()} died: {reason}"
+    text = f"worker {process_id.hex()} died: {reason}"
     cause = f"its {text}"
     if process is not None and process.role == "driver":
-        text = f"driver {identity.hex()} is gone: {reason}"
+        text = f"driver {process_id.hex()} is gone: {reason}"
         cause = f"the program that served it (pid {process.pid}) is gone: {reason}"
     if node.cluster is not None:
-        node.cluster.process_left(identity)
+        node.cluster.process_left(process_id)
     if process is not None:
         for other in sorted(process.acquainted):
-            if _may_tell(node, identity, other):
-                node.post.send(other, messages.PROCESS_DIED, identity, text)
-    worker = node.scheduler.workers.get(identity)
-    node.scheduler.worker_died(identity, text, noted)
+            if _may_tell(node, process_id, other):
+                node.post.send(other, messages.PROCESS_DIED, process_id, text)
+    worker = node.scheduler.workers.get(process_id)
+    node.scheduler.worker_died(process_id, text, noted)
     if worker is not None:
         _worker_left(node, job_of(worker.env))
-        if ends_with(worker.env) == SHARED_HOST and node_of(identity) == node.process:
-            _announce_end(node, identity.hex())  # It owns the tasks that its actors submitted.
+        if ends_with(worker.env) == SHARED_HOST and node_of(process_id) == node.process:
+            # The worker owns the tasks that its actors submitted.
+            _announce_end(node, process_id.hex())
     actors = node.dispatcher.actors
-    lived = [each for each in node.dispatcher.by_worker.get(identity, ()) if each in actors]
-    node.dispatcher.worker_died(identity, cause, may_run=may_run, begun=begun)
-    for each in lived:
+    hosted = [each for each in node.dispatcher.by_worker.get(process_id, ()) if each in actors]
+    node.dispatcher.worker_died(process_id, cause, may_run=may_run, begun=begun)
+    for each in hosted:
         death = node.dispatcher.dead.get(each)
         if each not in actors and death is not None and death.crashed:
-            of = death.class_name
-            _died(node, ACTOR_DIED, of, cause, worker=identity, process=process)
-    node.dispatcher.process_died(identity, f"who made it died before its arguments came: {text}")
-    node.scheduler.client_died(identity, is_done=process is not None and process.is_done)
-    heirs = [each for each in lived if each in actors and actors[each].is_journaled]
-    heirs = heirs or _heirs_elsewhere(node, begun)
-    if heirs:
-        if node.cluster is not None and node_of(identity) != node.process:
-            for actor in heirs:
+            class_name = death.class_name
+            _died(node, ACTOR_DIED, class_name, cause, worker=process_id, process=process)
+    node.dispatcher.process_died(process_id, f"its creator died before its arguments came: {text}")
+    node.scheduler.client_died(process_id, is_done=process is not None and process.is_done)
+    restarting = [each for each in hosted if each in actors and actors[each].is_journaled]
+    restarting = restarting or _heirs_elsewhere(node, begun)
+    if restarting:
+        if node.cluster is not None and node_of(process_id) != node.process:
+            for actor in restarting:
                 node.estates.recorded(actor, node.cluster.journals.objects_of(actor))
-        node.estates.left(identity, heirs)
+        node.estates.left(process_id, restarting)
     else:
-        node.objects.process_died(identity)
-    node.store.process_died(identity)
-    node.processes.drop_classes(identity)
-    node.catalog.last_tasks.pop(identity, None)
-    node.catalog.metrics.process_died(identity)
+        node.objects.process_died(process_id)
+    node.store.process_died(process_id)
+    node.processes.drop_classes(process_id)
+    node.catalog.last_tasks.pop(process_id, None)
+    node.catalog.metrics.process_died(process_id)
     if process is not None and process.role == "driver":
         _driver_left(node, process)
 
 
-def _heirs_elsewhere(node: NodeParts, begun: Begun | None) -> list[ActorId]:
-    """Return the actors of other nodes that have lived in a dead worker, with a journal here."""
+def _heirs_elsewhere(node: NodeParts, started_calls: Begun | None) -> list[ActorId]:
+    """Return the other nodes' actors that ran in a dead worker and have a journal on this node."""
     return [
         actor
-        for actor in begun or ()
+        for actor in started_calls or ()
         if node_of(actor) != node.process and os.path.exists(journal_path(node.directory, actor))
     ]
 
 
 def _worker_left(node: NodeParts, job: str) -> None:
-    """The last worker of an ended job may have submitted tasks after its driver's end."""
+    """Drop an ended job's lineage with its last worker, which may have added to it since the end."""
     if job in node.scheduler.ended_jobs and not any(
         job_of(worker.env) == job for worker in node.scheduler.workers.values()
     ):
@@ -246,9 +249,9 @@ def _driver_left(node: NodeParts, process: Process) -> None:
 
 
 def _announce_end(node: NodeParts, owner: str) -> None:
-    """End what a dead process of this node owned, on every node."""
+    """End the work that a dead local process owned, on every node."""
     job_left(node, owner)
-    if node.cluster is not None:  # It may have had workers elsewhere.
+    if node.cluster is not None:  # It may have had workers on other nodes.
         node.cluster.driver_left(owner)
 
 
@@ -259,9 +262,9 @@ def _job_ended(node: NodeParts, driver: ProcessId, failed: bool) -> None:
 
 
 def job_left(node: NodeParts, job: str) -> None:
-    """A driver is gone, here or elsewhere: its actors end, and the workers that served it."""
+    """End the actors and workers of a job whose local or remote driver is gone."""
     owner_left(node, job)
-    # Detached actors write to the lineage of their job, which goes with their last worker.
+    # Detached actors still write to their job's lineage, so it stays until their last worker ends.
     used = {worker.env for worker in node.scheduler.workers.values()}
     if not any(job_of(env) == job != ends_with(env) for env in used):
         _forget_lineage(node, job)
@@ -269,11 +272,11 @@ def job_left(node: NodeParts, job: str) -> None:
 
 def owner_left(node: NodeParts, owner: str) -> None:
     """End the actors, placement groups and idle workers of a dead driver or other owner."""
-    who = "the actor that owns it" if is_actor_id(owner) else "its driver"
+    owner_text = "the actor that owns it" if is_actor_id(owner) else "its driver"
     for actor in [each for each in node.dispatcher.actors.values() if each.ends_with == owner]:
-        node.dispatcher.kill(actor.actor, f"{who} has ended", no_restart=True)
+        node.dispatcher.kill(actor.actor, f"{owner_text} has ended", no_restart=True)
     node.scheduler.job_ended(owner)
-    node.placement_groups.owner_left(bytes.fromhex(owner), f"{who} has ended")
+    node.placement_groups.owner_left(bytes.fromhex(owner), f"{owner_text} has ended")
 
 
 def _forget_lineage(node: NodeParts, job: str) -> None:
@@ -283,11 +286,11 @@ def _forget_lineage(node: NodeParts, job: str) -> None:
         node.cluster.lineage.job_ended(job)
 
 
-def jobs_left(node: NodeParts, home: bytes) -> None:
-    """A node is gone, and with it all drivers that were there."""
+def jobs_left(node: NodeParts, lost_node: bytes) -> None:
+    """End the jobs whose drivers were on a lost node."""
     jobs = {ends_with(worker.env) for worker in node.scheduler.workers.values()} - {SHARED_HOST}
     jobs.update(job_of(worker.env) for worker in node.scheduler.workers.values())
     jobs.update(actor.ends_with for actor in node.dispatcher.actors.values())
     for job in sorted(jobs):
-        if job and not is_actor_id(job) and node_of(bytes.fromhex(job)) == home:
+        if job and not is_actor_id(job) and node_of(bytes.fromhex(job)) == lost_node:
             job_left(node, job)

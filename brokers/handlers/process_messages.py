@@ -23,7 +23,7 @@ Rule = Callable[..., None]
 
 def _submit(node: NodeParts, process: Process, payloads: list[bytes], batches: list[Any]) -> None:
     if len(batches) != len(payloads):
-        raise RemoteProtocolError("SUBMIT needs one payload a batch")
+        raise RemoteProtocolError("SUBMIT needs one payload for each batch")
     job = node.job_of(process)
     record = node.catalog.tasks_submitted(
         job, process.identity, batches, payloads, is_alone=not node.objects.home
@@ -41,8 +41,8 @@ def _finished(node: NodeParts, process: Process, _: list[bytes], reports: list[A
     names = node.scheduler.books.function_names(process.identity, reports)
     functions = [name for name in names if name is not None]
     if functions:
-        told = [each for each, name in zip(reports, names, strict=True) if name is not None]
-        node.catalog.tasks_finished(process.identity, process.pid, told, functions)
+        recorded = [each for each, name in zip(reports, names, strict=True) if name is not None]
+        node.catalog.tasks_finished(process.identity, process.pid, recorded, functions)
     node.scheduler.finished(process.identity, reports, node.loop.now)
 
 
@@ -51,8 +51,8 @@ def _made_again(node: NodeParts, _process: Process, _: list[bytes], *fields: Any
 
 
 def _actor_started(node: NodeParts, process: Process, _: list[bytes], started: list[Any]) -> None:
-    for identity, incarnation, error in started:
-        node.dispatcher.started(process.identity, identity, incarnation, error)
+    for actor_id, incarnation, error in started:
+        node.dispatcher.started(process.identity, actor_id, incarnation, error)
 
 
 def _reconcile(node: NodeParts, process: Process, _: list[bytes], tasks: list[Any]) -> None:
@@ -61,7 +61,7 @@ def _reconcile(node: NodeParts, process: Process, _: list[bytes], tasks: list[An
 
     if node.cluster is None:
         answer()
-    else:  # What became of these tasks may lie here, and the worker that ran them be gone.
+    else:  # Relayed results of these tasks may still be queued here, from a worker that is gone.
         node.cluster.relays.call_behind(process.identity, answer)
 
 

@@ -1,9 +1,7 @@
-"""What this node does at the calls of its processes, which come by unix stream.
+"""The node's handlers for the RPCs that its processes send on their unix streams.
 
-What    Two tables with who obeys each call: a method of the room whose subject it is, or a function
-        here where several rooms have a part in it. A rule gets who calls, and the fields as the
-        call's row has them (zray/protocol/messages.py).
-Never   holds state.
+A handler is a method of one component, or a function here if it involves several. It gets the
+caller, and the fields in the order of zray/protocol/messages.py.
 """
 
 from __future__ import annotations
@@ -30,8 +28,8 @@ KILLED = "zray.kill() ended it"
 
 
 def told_rules(node: NodeParts) -> Rules:
-    """Return who obeys what a process tells of itself; a rule gets its id."""
-    scheduler, dispatcher = node.scheduler, node.dispatcher
+    """Return the handlers for one-way RPCs that need only the caller's process id."""
+    scheduler, actor_manager = node.scheduler, node.dispatcher
     return {
         messages.FREE: node.store.freed,
         messages.REGISTER: partial(_register, node),
@@ -45,15 +43,15 @@ def told_rules(node: NodeParts) -> Rules:
         messages.RECLAIMED: scheduler.reclaimed,
         messages.LEASE: scheduler.lease,
         messages.UNLEASE: scheduler.unlease,
-        messages.ACTOR_ARGUMENTS: dispatcher.arguments_arrived,
-        messages.ACTOR_EXIT: dispatcher.exited,
-        messages.ACTOR_KILLED: dispatcher.silenced,
+        messages.ACTOR_ARGUMENTS: actor_manager.arguments_arrived,
+        messages.ACTOR_EXIT: actor_manager.exited,
+        messages.ACTOR_KILLED: actor_manager.silenced,
         messages.JOURNALED: partial(_journaled, node),
     }
 
 
 def call_rules(node: NodeParts) -> Rules:
-    """Return who obeys what may be answered, or put off; a rule gets the Process."""
+    """Return the handlers for RPCs that may reply or be deferred. Each handler gets the Process."""
     return {
         messages.DECLARE_CLASS: partial(_declare_class, node),
         messages.PUT_FUNCTION: partial(_put_function, node),
@@ -85,11 +83,11 @@ def call_rules(node: NodeParts) -> Rules:
 
 
 def _journaled(
-    node: NodeParts, worker: ProcessId, actor: ActorId, question: int, objects: list[ObjectId]
+    node: NodeParts, worker: ProcessId, actor: ActorId, request: int, objects: list[ObjectId]
 ) -> None:
-    if node.cluster is not None:  # Alone it has no actors of others.
+    if node.cluster is not None:  # A standalone node replicates no journals.
         if objects:
-            node.objects.copies.want(actor, question, objects)
+            node.objects.copies.want(actor, request, objects)
         node.cluster.journals.grown(worker, actor)
 
 
@@ -119,7 +117,7 @@ def _get_function(node: NodeParts, process: Process, function: bytes) -> None:
 
 
 def code_arrived(node: NodeParts, function: bytes, code: bytes) -> None:
-    """The code of a function is here: workers may wait for it."""
+    """Store a function's code, and reply to the workers that wait for it."""
     node.catalog.keep_function(function, code)
     if node.cluster is not None:
         node.cluster.code.is_here(function, code)
@@ -128,7 +126,7 @@ def code_arrived(node: NodeParts, function: bytes, code: bytes) -> None:
 
 
 def _answer_code(node: NodeParts, process: Process, function: bytes, code: bytes) -> None:
-    """The first code a worker asks for comes with the job it is to be run in."""
+    """Reply with code. The first such reply to a worker also carries the details of its job."""
     details = None
     if not process.knows_job:
         job = node.job_of(process)
@@ -167,7 +165,7 @@ def _spares(node: NodeParts, process: Process, nbytes: int) -> None:
 def _register(
     node: NodeParts,
     process: ProcessId,
-    identity: ObjectId,
+    object_id: ObjectId,
     offset: int,
     nbytes: int,
     contained: list[ObjectId],
@@ -177,11 +175,11 @@ def _register(
         raise errors.RemoteProtocolError("REGISTER of an extent that is not the sender's")
     node.store.registered(offset)
     holder = _holder_today(node, holder)
-    if holder == node.process and object_recovery.is_spare(node, identity):
+    if holder == node.process and object_recovery.is_spare(node, object_id):
         node.store.free_extent(offset)
         return
-    node.objects.register(process, identity, offset, nbytes, contained, holder)
-    object_recovery.made_here(node, process, identity)
+    node.objects.register(process, object_id, offset, nbytes, contained, holder)
+    object_recovery.made_here(node, process, object_id)
     if contained:
         object_recovery.shared(node, process)
 
@@ -189,66 +187,66 @@ def _register(
 def _share(
     node: NodeParts,
     process: ProcessId,
-    identity: ObjectId,
-    found: bytes | None,
+    object_id: ObjectId,
+    outcome: bytes | None,
     contained: list[ObjectId],
     first: bool,
 ) -> None:
-    node.objects.share(process, identity, found, contained, first=first)
-    object_recovery.shared(node, process, identity, found)
+    node.objects.share(process, object_id, outcome, contained, first=first)
+    object_recovery.shared(node, process, object_id, outcome)
 
 
 def _hold_for(
     node: NodeParts,
     process: ProcessId,
-    identity: ObjectId,
+    object_id: ObjectId,
     held: list[ObjectId],
     holder: ProcessId,
 ) -> None:
-    node.objects.hold_for(process, identity, held, _holder_today(node, holder))
+    node.objects.hold_for(process, object_id, held, _holder_today(node, holder))
     object_recovery.shared(node, process)
 
 
 def _holder_today(node: NodeParts, holder: ProcessId) -> ProcessId:
-    """Return for whom a result is kept: for a dead home, its successor."""
+    """Return the current holder of a result: a dead owner node is replaced by its successor."""
     return node.objects.homes.of(holder) if holder == node_of(holder) else holder
 
 
-def _hold(node: NodeParts, process: Process, identities: list[ObjectId], certain: bool) -> None:
+def _hold(node: NodeParts, process: Process, object_ids: list[ObjectId], certain: bool) -> None:
     objects = node.objects
     if node.cluster is not None:
         node.cluster.relays.fence.met(process.identity)
     if not certain:
-        objects.hold(process.identity, identities)
+        objects.hold(process.identity, object_ids)
         return
-    if not objects.knows(identities) and node.not_yet(process, messages.HOLD, identities, certain):
+    if not objects.knows(object_ids) and node.not_yet(process, messages.HOLD, object_ids, certain):
         return
-    node.post.answer(process, objects.hold_certain(process.identity, identities))
+    node.post.answer(process, objects.hold_certain(process.identity, object_ids))
 
 
 def _transfer(
-    node: NodeParts, process: Process, receiver: ProcessId, identities: list[ObjectId]
+    node: NodeParts, process: Process, receiver: ProcessId, object_ids: list[ObjectId]
 ) -> None:
-    # The giver has a result from its worker, whose own word to us may be unread yet.
+    # The sender got the result directly from a worker, whose own RPC about it may still be unread.
     objects = node.objects
-    if not objects.knows(identities) and node.not_yet(
-        process, messages.TRANSFER, receiver, identities
+    if not objects.knows(object_ids) and node.not_yet(
+        process, messages.TRANSFER, receiver, object_ids
     ):
         return
-    objects.transfer(process.identity, receiver, identities)
+    objects.transfer(process.identity, receiver, object_ids)
 
 
 def _locate(
-    node: NodeParts, process: Process, identities: list[ObjectId], purpose: int, ticket: int
+    node: NodeParts, process: Process, object_ids: list[ObjectId], purpose: int, ticket: int
 ) -> None:
     objects = node.objects
-    if not objects.knows(identities) and node.not_yet(
-        process, messages.LOCATE, identities, purpose, ticket
+    if not objects.knows(object_ids) and node.not_yet(
+        process, messages.LOCATE, object_ids, purpose, ticket
     ):
         return
-    # A command, because answers that are already queued must keep the earlier ticket.
+    # This is a command, because replies that are already queued must keep the earlier ticket.
     objects.commands.append(LocateTicket(process.identity, ticket))
-    objects.locate(process.identity, identities, purpose)
+    objects.locate(process.identity, object_ids, purpose)
 
 
 # -- actors ----------------------------------------------------------------------------------------
@@ -257,7 +255,7 @@ def _locate(
 def _create_actor(
     node: NodeParts,
     process: Process,
-    identity: ActorId,
+    actor_id: ActorId,
     class_id: bytes,
     details: ActorSpec,
     arguments: bytes | None,
@@ -265,46 +263,46 @@ def _create_actor(
     if details["isolation"] == "service" and process.role != "driver":
         raise errors.RemoteProtocolError("only a program of its own can serve its objects")
     if details["name"] is not None and node.not_yet(
-        process, messages.CREATE_ACTOR, identity, class_id, details, arguments
+        process, messages.CREATE_ACTOR, actor_id, class_id, details, arguments
     ):
-        return  # What others have written of who has that name comes first.
+        return  # First handle other processes' pending RPCs about this name.
     job = node.job_of(process)
     owner = node.owners.of(process, details.pop("creator", b""))
     details["env"] = stamped(details["env"], job, owner)
-    node.objects.actor_created(process.identity, identity)
+    node.objects.actor_created(process.identity, actor_id)
 
     def begin() -> None:
-        node.dispatcher.create(process.identity, identity, class_id, details, arguments)
-        node.estates.pin_arguments(identity, details)
+        node.dispatcher.create(process.identity, actor_id, class_id, details, arguments)
+        node.estates.pin_arguments(actor_id, details)
 
     if details["name"] is None:
-        node.catalog.actor_created(identity, class_id, job, details)
+        node.catalog.actor_created(actor_id, class_id, job, details)
         if details["detached"]:
-            node.shared_tables.mark_detached(identity)
+            node.shared_tables.mark_detached(actor_id)
         begin()
         return
 
     def registered(is_free: bool, error: Exception | None) -> None:
         if not is_free:
-            node.objects.actor_ended(identity)
+            node.objects.actor_ended(actor_id)
             node.post.answer(process, None, error or _name_taken(details))
-        elif not _is_wanted(node, identity, details):
-            node.objects.actor_ended(identity)
-            node.catalog.actor_died(identity)
-            node.shared_tables.actor_died(identity, keeps_name=False)
+        elif not _is_wanted(node, actor_id, details):
+            node.objects.actor_ended(actor_id)
+            node.catalog.actor_died(actor_id)
+            node.shared_tables.actor_died(actor_id, keeps_name=False)
             # An interrupted creator reads this answer before it sends its next request.
             text = f"actor {details['name']!r} was given up by its creator or its job"
-            node.post.answer(process, None, errors.ActorDiedError(text, actor_id=identity.hex()))
+            node.post.answer(process, None, errors.ActorDiedError(text, actor_id=actor_id.hex()))
         else:
             begin()
             node.post.answer(process, True)
 
-    node.shared_tables.register_actor(identity, class_id, job, details, registered)
+    node.shared_tables.register_actor(actor_id, class_id, job, details, registered)
 
 
-def _is_wanted(node: NodeParts, identity: ActorId, details: ActorSpec) -> bool:
-    """Whether its creator and its job still want it, now that its name is registered."""
-    if identity not in node.objects.entries:
+def _is_wanted(node: NodeParts, actor_id: ActorId, details: ActorSpec) -> bool:
+    """Return whether an actor's creator and job still want it after its name was registered."""
+    if actor_id not in node.objects.entries:
         return False  # Its creator was interrupted, or has died.
     driver = bytes.fromhex(details["env"][JOB_VARIABLE])
     is_own = bool(driver) and node_of(driver) == node.process
@@ -330,22 +328,22 @@ def _watch_actor(node: NodeParts, process: Process, actor: ActorId) -> None:
 
 
 def _kill_actor(node: NodeParts, process: Process, actor: ActorId, no_restart: bool) -> None:
-    """End a life of an actor, and answer when it is over, and its name free if it was the last."""
+    """Kill an actor. Reply once the incarnation has stopped and, if it is dead, its name is free."""
 
-    def settled(lives: int, error: Exception | None) -> None:
-        node.post.answer(process, lives, error)
+    def settled(incarnations: int, error: Exception | None) -> None:
+        node.post.answer(process, incarnations, error)
 
     cluster = node.cluster
     if cluster is not None and cluster.membership.home_of(actor) != node.process:
 
         def reached(error: Exception | None) -> None:
-            home = cluster.successors.home(actor)
-            if error is not None or not home:
+            owner_node = cluster.successors.home(actor)
+            if error is not None or not owner_node:
                 settled(0, error)
-            elif home == node.process:  # It has taken it on meanwhile.
+            elif owner_node == node.process:  # This node has taken the actor over meanwhile.
                 _kill_actor(node, process, actor, no_restart)
             else:
-                cluster.members.send(home, messages.KILL_ACTOR, actor, no_restart)
+                cluster.members.send(owner_node, messages.KILL_ACTOR, actor, no_restart)
                 cluster.actors_elsewhere.ask(actor, settled)
 
         cluster.actors_elsewhere.reach(actor, node.loop.now, reached)
@@ -359,18 +357,19 @@ def _kill_actor(node: NodeParts, process: Process, actor: ActorId, no_restart: b
 
 
 def _named_actor(
-    node: NodeParts, process: Process, name: str, namespace: str, answer: ObjectId
+    node: NodeParts, process: Process, name: str, namespace: str, reply_object: ObjectId
 ) -> None:
-    if node.not_yet(process, messages.NAMED_ACTOR, name, namespace, answer):
-        return  # What others have written of who has that name comes first.
+    if node.not_yet(process, messages.NAMED_ACTOR, name, namespace, reply_object):
+        return  # First handle other processes' pending RPCs about this name.
     objects = node.objects
-    # The answer is an object of who asks. It holds the actor, until that one does or gives it up.
-    objects.share(process.identity, answer, None, [], first=True)
+    # The reply is an object of the caller. It references the actor until the caller has its own
+    # reference or releases the reply.
+    objects.share(process.identity, reply_object, None, [], first=True)
 
     def hold(actor: ActorId) -> None:
-        entry = objects.entries.get(answer)
+        entry = objects.entries.get(reply_object)
         if entry is not None:
-            objects.contain(answer, entry, [actor])
+            objects.contain(reply_object, entry, [actor])
 
     node.shared_tables.find_actor(name, namespace, hold, partial(node.post.answer, process))
 
@@ -387,10 +386,10 @@ def _kv(node: NodeParts, process: Process, op: str, arguments: list[Any]) -> Non
     node.shared_tables.kv(op, arguments, partial(node.post.answer, process))
 
 
-def _inspect(node: NodeParts, process: Process, what: str, arguments: dict[str, Any]) -> None:
-    from ..state_api import cluster_queries  # Few ask, and it has much to import.
+def _inspect(node: NodeParts, process: Process, query: str, arguments: dict[str, Any]) -> None:
+    from ..state_api import cluster_queries  # Imported lazily: it is large and rarely used.
 
-    cluster_queries.inspect(node.parts, process, what, arguments)
+    cluster_queries.inspect(node.parts, process, query, arguments)
 
 
 def _metrics(node: NodeParts, process: Process, rows: list[list[Any]]) -> None:
@@ -398,18 +397,18 @@ def _metrics(node: NodeParts, process: Process, rows: list[list[Any]]) -> None:
 
 
 def _events(
-    node: NodeParts, process: Process, packed: bytes, tally: list[Any], question: int | None
+    node: NodeParts, process: Process, packed: bytes, statistics: list[Any], request: int | None
 ) -> None:
-    node.catalog.ran(process.identity, process.pid, packed, tally)
-    _runs, _functions, _errors, _errors_dropped, *usage = tally
+    node.catalog.ran(process.identity, process.pid, packed, statistics)
+    _runs, _functions, _errors, _errors_dropped, *usage = statistics
     for name, is_class, *used in usage[0] if usage else ():
         node.scheduler.fitting.uses.saw(name, used, is_class=is_class)
-    if question is not None:
-        node.process_questions.sent_events(process, question)
+    if request is not None:
+        node.process_questions.sent_events(process, request)
 
 
-def _origins(node: NodeParts, process: Process, notes: bytes, dropped: int) -> None:
-    node.catalog.origins_told(node.job_of(process), process.identity, notes, dropped)
+def _origins(node: NodeParts, process: Process, records: bytes, dropped: int) -> None:
+    node.catalog.origins_told(node.job_of(process), process.identity, records, dropped)
 
 
 def _cluster(node: NodeParts) -> ClusterParts:
@@ -421,23 +420,23 @@ def _cluster(node: NodeParts) -> ClusterParts:
 
 
 def _drain_node(
-    node: NodeParts, _process: Process, wanted: NodeId, timeout_s: float, force: bool
+    node: NodeParts, _process: Process, target: NodeId, timeout_s: float, force: bool
 ) -> None:
     cluster = _cluster(node)
-    if wanted == node.process:
+    if target == node.process:
         cluster.draining.begin(timeout_s, force=force)
-    elif wanted in cluster.members:
-        cluster.members.send(wanted, peer_messages.DRAIN, timeout_s, force)
+    elif target in cluster.members:
+        cluster.members.send(target, peer_messages.DRAIN, timeout_s, force)
 
 
-def _voters(node: NodeParts, process: Process, op: str, wanted: NodeId | None) -> None:
+def _voters(node: NodeParts, process: Process, op: str, target: NodeId | None) -> None:
     voters = _cluster(node).cluster_gcs.voters
-    voters.ask(op, wanted, partial(node.post.answer, process))
+    voters.ask(op, target, partial(node.post.answer, process))
 
 
-def _backup(node: NodeParts, process: Process, place: bytes) -> None:
+def _backup(node: NodeParts, process: Process, position: bytes) -> None:
     voters = _cluster(node).cluster_gcs.voters
-    voters.backup(place, partial(node.post.answer, process))
+    voters.backup(position, partial(node.post.answer, process))
 
 
 def _goodbye(node: NodeParts, process: Process, failed: bool | None, done: bool) -> None:
@@ -445,7 +444,8 @@ def _goodbye(node: NodeParts, process: Process, failed: bool | None, done: bool)
     if process.role == "driver":
         if failed is None:
             node.exits.ends(process.identity, process.lifeline.peer_pid)
-        # What its tasks have printed goes out before the answer: it is the last it reads.
+        # Send the job's pending output first, because the reply is the last thing that the driver
+        # reads.
         node.workers.read_output()
         node.printed.send()
         node.printed.count(process.identity.hex())

@@ -82,7 +82,7 @@ class RosterSharing:
         self._members.send(member.node, peer_messages.ROSTER, roster.plain())
 
     def heard(self, sender: Sender, plain: Any) -> None:
-        """Handle ROSTER: accept the list if it is newer.
+        """Handle ACL_UPDATE: accept the list if it is newer.
 
         Raises BreachError if the sender may not change the list, and SecurityError if the list
         belongs to another cluster.
@@ -90,7 +90,7 @@ class RosterSharing:
         keys = self._keys
         is_authority = self.is_authority(sender.key)
         if keys is None or (not is_authority and self._role is Role.NODE):
-            raise BreachError("ROSTER from a peer that may not change the list of keys")
+            raise BreachError("ACL_UPDATE from a peer that may not change the list of keys")
         if self._key_role is not Role.NODE and Role.NODE in keys.roles:
             return  # A full node shares this key directory and keeps the complete list there.
         if not is_authority:

@@ -65,7 +65,8 @@ class EarlyWords:
         return True
 
     def begins(self, message: Message) -> bool:
-        """Start buffering with a message that may be early. Return False if it is surely invalid."""
+        """Start buffering with a message that may be early. Return False if it is surely
+        invalid."""
         node, buffer = message[0].peer, _Early([message])
         if node == self._heard or not self._catch_up(lambda: self.ready.append((node, buffer))):
             return False

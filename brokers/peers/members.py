@@ -59,7 +59,8 @@ class Fence(Protocol):
         """Return whether a message may be sent now. If not, the barrier sends it later."""
 
     def keep_early(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
-        """Buffer a message for a node that is not a member yet. Return False for a former member."""
+        """Buffer a message for a node that is not a member yet. Return False for a former
+        member."""
 
 
 class Members(dict[NodeId, Member]):
@@ -93,7 +94,8 @@ class Members(dict[NodeId, Member]):
         return self.send_header(node, header, payloads)
 
     def send_header(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
-        """Send a packed message, after earlier references have been counted by their owner nodes."""
+        """Send a packed message, after earlier references have been counted by their owner
+        nodes."""
         if self.fence.may_go(node, header, payloads):
             return self.deliver(node, header, payloads)
         return True

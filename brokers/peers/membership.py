@@ -172,7 +172,8 @@ class Membership:
         self._succeed(row)
 
     def _succeed(self, row: NodeRow) -> None:
-        """Record a dead node's successor. This is idempotent, because the table may be read again."""
+        """Record a dead node's successor. This is idempotent, because the table may be read
+        again."""
         if row.successor and self.successors.get(row.node) != row.successor:
             self.successors[row.node] = row.successor
             if row.successor == self.own:

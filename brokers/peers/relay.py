@@ -108,7 +108,8 @@ class Relays:
         self._say_in_turn((process, calls, None))
 
     def report(self, process: Process, requester: NodeId, packed: bytes) -> None:
-        """Forward a granted worker's report to its requester, after the worker's earlier results."""
+        """Forward a granted worker's report to its requester, after the worker's earlier
+        results."""
         self._say_in_turn((process, [packed], requester))
 
     def _say_in_turn(self, outgoing: Said) -> None:
@@ -243,11 +244,11 @@ class Relays:
     def call_behind(self, process: ProcessId, callback: Callable[[], None]) -> None:
         """Call back once a local process can read everything that was relayed to it so far."""
 
-        def stir() -> None:
+        def mark_dirty() -> None:
             self._loop.stirred = True  # This iteration may otherwise only relay.
             callback()
 
-        self._deliveries.call_behind(process, stir)
+        self._deliveries.call_behind(process, mark_dirty)
 
     def _tell_behind(self, sender: ProcessId, process: ProcessId, is_behind: bool) -> None:
         self.say(sender, [frames.pack(messages.KEEPS_UP, process, not is_behind)])

@@ -1,8 +1,8 @@
 """Resolves which node to ask about an id whose original node may be dead.
 
 The GCS node table names the successor of a dead node (membership.py). That successor is asked only
-after it has announced the failover itself (INHERITS), because it may learn of the death later than
-this node. While an owner node is unreachable and not yet declared dead, callers wait.
+after it has announced the failover itself (FAILOVER_BEGIN), because it may learn of the death later
+than this node. While an owner node is unreachable and not yet declared dead, callers wait.
 """
 
 from __future__ import annotations

@@ -227,7 +227,8 @@ class Groups:
             self._go_on(group)
 
     def prepared(self, node: bytes, group_id: bytes, attempt: int, ok: bool, now: float) -> None:
-        """Handle a node's vote: it has reserved its bundles of an attempt, or lacks the resources."""
+        """Handle a node's vote: it has reserved its bundles of an attempt, or lacks the
+        resources."""
         self.now = now
         group = self._groups.get(group_id)
         if group is None or node not in group.plan.values() or attempt != group.record.attempt:
@@ -247,7 +248,8 @@ class Groups:
             self._save(group, replace(group.record, seats={**group.record.seats, **locations}))
 
     def committed(self, node: bytes, group_id: bytes, attempt: int, ok: bool, now: float) -> None:
-        """Handle a node's reply to COMMIT or UNDO. If not `ok`, the node has none of these bundles."""
+        """Handle a node's reply to COMMIT or UNDO. If not `ok`, the node has none of these
+        bundles."""
         self.now = now
         group = self._groups.get(group_id)
         if group is None or group.record.removed:

@@ -112,14 +112,14 @@ class Coordination:
             return
         new_term, transaction = transactions.succession(term, own)
 
-        def took(succeeded: Any, _error: Exception | None) -> None:
+        def on_result(succeeded: Any, _error: Exception | None) -> None:
             self._seeks_term = False
             self._term = new_term if succeeded else None
             if succeeded:
                 self._rouse()
 
         self._seeks_term = True
-        store.transact(transaction, took)
+        store.transact(transaction, on_result)
 
     def _is_next(self) -> bool:
         """Return whether the term is vacant and this node has the smallest id of the live nodes."""
@@ -170,7 +170,7 @@ class Coordination:
                 leader.node_died(node, incarnation, now)
 
     def said(self, peer: NodeId, op: str, group: bytes, attempt: int, ok: bool) -> None:
-        """Handle GROUP_SAID: a node's reply or inquiry."""
+        """Handle GROUP_REPLY: a node's reply or inquiry."""
         leader, now = self.machine, self._loop.now
         if leader is None:
             return

@@ -41,19 +41,19 @@ class GcsStore:
             no_timeout: keep retrying for as long as the session lasts.
         """
 
-        def took(result: Any, error: Exception | None) -> None:
+        def on_result(result: Any, error: Exception | None) -> None:
             done(None if error is not None else bool(result[0]), error)
 
         compare, operations = transaction
-        self._ask(Command("TRANSACT", (compare, operations, [])), took, patient=patient)
+        self._ask(Command("TRANSACT", (compare, operations, [])), on_result, patient=patient)
 
     def get(self, key: bytes, done: Done) -> None:
         """Call `done` with the value of a key, or with None."""
 
-        def took(row: Any, error: Exception | None) -> None:
+        def on_result(row: Any, error: Exception | None) -> None:
             done(None if error is not None or row is None else row[0], error)
 
-        self._ask(Command("GET", (TABLE, key)), took, patient=False)
+        self._ask(Command("GET", (TABLE, key)), on_result, patient=False)
 
     def _ask(self, command: Command, done: Done, *, patient: bool) -> None:
         timeout_s = float("inf") if patient else ASK_TIMEOUT_S

@@ -159,7 +159,7 @@ class PlacementGroups:
         owner = self._owner_of(process, _creator(*creator) if len(creator) == 1 else b"")
         spec = group_table.read_spec(group, options, job, bytes.fromhex(owner))
 
-        def took(is_created: Any, error: Exception | None) -> None:
+        def on_result(is_created: Any, error: Exception | None) -> None:
             if error is None and not is_created:
                 error = errors.NameTakenError(
                     f"there is a placement group {spec.name!r} already: take another name, or"
@@ -171,21 +171,22 @@ class PlacementGroups:
 
         # Reply only once the mirror has the group, so that the client's next request finds it.
         self._awaited[group] = [lambda: reply(group, None)]
-        self._get_store().transact(transactions.creation(spec), took)
+        self._get_store().transact(transactions.creation(spec), on_result)
 
     def _remove(self, _process: Process, fields: list[Any], reply: _Answer) -> None:
         group = _group_id(fields[0])
         reason = f"placement group {group.hex()} was removed"
 
-        def took(_existed: Any, error: Exception | None) -> None:
+        def on_result(_existed: Any, error: Exception | None) -> None:
             if error is None:
                 self._is_gone(group, reason)
             reply(None, error)
 
-        self._ask_for_end(group, reason, took)
+        self._ask_for_end(group, reason, on_result)
 
     def _await(self, process: Process, fields: list[Any], reply: _Answer) -> None:
-        """Reply once this node has seen a creation or removal that was made through another node."""
+        """Reply once this node has seen a creation or removal that was made through another
+        node."""
         group, is_removed = _group_id(fields[0]), fields[1]
         exists = self.table.state(group) != coordinator.REMOVED
         has_existed = exists or bool(self._scheduler.borrowing.groups.gone_of(group))
@@ -205,19 +206,19 @@ class PlacementGroups:
     def _find(self, _process: Process, fields: list[Any], reply: _Answer) -> None:
         store = self._get_store()
 
-        def took_name(group: Any, error: Exception | None) -> None:
+        def on_name(group: Any, error: Exception | None) -> None:
             if error is not None or group is None:
                 reply(None, error)
                 return
-            store.get(group_table.spec_key(group), lambda *result: took_spec(group, *result))
+            store.get(group_table.spec_key(group), lambda *result: on_spec(group, *result))
 
-        def took_spec(group: bytes, packed: Any, error: Exception | None) -> None:
+        def on_spec(group: bytes, packed: Any, error: Exception | None) -> None:
             result = None
             if packed is not None and self.table.removals.get(group) is None:
                 result = [group, _bundles(packed)]
             reply(result, error)
 
-        store.get(group_table.name_key(str(fields[0]), str(fields[1])), took_name)
+        store.get(group_table.name_key(str(fields[0]), str(fields[1])), on_name)
 
     def _rows(self, _process: Process, fields: list[Any], reply: _Answer) -> None:
         self._get_store()
@@ -293,7 +294,8 @@ class PlacementGroups:
         self._scheduler.group_settled(group, self._dispatcher.by_group.get(group, ()))
 
     def gone_elsewhere(self, group: bytes, reason: str) -> None:
-        """Handle GROUP_GONE: a grantor is about to kill the workers that it leased out of a group."""
+        """Handle GROUP_REMOVED: a grantor is about to kill the workers that it leased out of a
+        group."""
         self._is_gone(group, reason)
 
     def _look_up(self) -> None:
@@ -357,7 +359,7 @@ class PlacementGroups:
     # -- this node's bundles ---------------------------------------------------------------------
 
     def asked(self, peer: NodeId, op: str, group: bytes, attempt: int, bundles: Any) -> None:
-        """Handle GROUP_ASK: pass a request of the coordinator to this node's reservations."""
+        """Handle GROUP_REQUEST: pass a request of the coordinator to this node's reservations."""
         local, now = self.reservations, self._loop.now
         if op == "PREPARE":
             local.prepare(group, attempt, bundles, now, asker=peer)
@@ -479,11 +481,11 @@ class PlacementGroups:
             return
         self._ending.add(group)
 
-        def took(_existed: Any, error: Exception | None) -> None:
+        def on_result(_existed: Any, error: Exception | None) -> None:
             if error is not None:
                 self._ending.discard(group)
 
-        self._ask_for_end(group, f"placement group {group.hex()} was removed: {why}", took)
+        self._ask_for_end(group, f"placement group {group.hex()} was removed: {why}", on_result)
 
     def _why_impossible(self, group: bytes) -> str:
         if self.table.state(group) not in (coordinator.PENDING, coordinator.RESCHEDULING):
@@ -523,7 +525,7 @@ def _said(
     | reservations.Inquire
     | reservations.Removed,
 ) -> tuple[Any, ...]:
-    """Return the fields of a GROUP_SAID."""
+    """Return the fields of a GROUP_REPLY."""
     if isinstance(command, reservations.Prepared):
         return "PREPARED", command.group, command.attempt, command.ok
     if isinstance(command, reservations.Committed):

@@ -261,6 +261,7 @@ class Reservations:
 
 
 def _stands_in_the_way(bundle: Bundle, attempt: int, requested: Mapping[int, object]) -> bool:
-    """Return whether a bundle blocks an attempt: it is newer, being evicted, or already committed."""
+    """Return whether a bundle blocks an attempt: it is newer, being evicted, or already
+    committed."""
     is_duplicate = bundle.committed and bundle.index in requested and bundle.attempt != attempt
     return bundle.attempt > attempt or bundle.leaving or is_duplicate

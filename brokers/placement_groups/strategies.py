@@ -111,7 +111,8 @@ class _Room:
         return self._free[node]
 
     def size(self, index: int) -> float:
-        """Return a bundle's dominant share: its largest fraction of any resource's maximum total."""
+        """Return a bundle's dominant share: its largest fraction of any resource's maximum
+        total."""
         amounts = self._bundles[index].amounts
         rows = self._table.rows.values()
         return max(
@@ -161,7 +162,8 @@ def _on_one(missing: list[int], nodes: list[bytes], capacity: _Room) -> Plan | N
 def _on_few(
     missing: list[int], nodes: list[bytes], used: list[bytes], capacity: _Room
 ) -> Plan | None:
-    """PACK: fill the nodes that the group already uses, then the node that takes the most bundles."""
+    """PACK: fill the nodes that the group already uses, then the node that takes the most
+    bundles."""
     result: Plan = {}
     while missing:
         taken: list[int] = []
@@ -200,7 +202,7 @@ def _on_different(missing: list[int], nodes: list[bytes], capacity: _Room) -> Pl
     """STRICT_SPREAD: find a bipartite matching by augmenting paths (Kuhn's algorithm)."""
     matched: dict[bytes, int] = {}
 
-    def seat(start: int) -> bool:
+    def augment(start: int) -> bool:
         # Search breadth first instead of recursively, because a path may include every bundle.
         parent: dict[bytes, tuple[int, bytes | None]] = {}
         frontier: list[tuple[int, bytes | None]] = [(start, None)]
@@ -218,6 +220,6 @@ def _on_different(missing: list[int], nodes: list[bytes], capacity: _Room) -> Pl
                 return True
         return False
 
-    if not all(seat(index) for index in missing):
+    if not all(augment(index) for index in missing):
         return None
     return {index: node for node, index in matched.items()}

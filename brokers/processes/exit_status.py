@@ -43,7 +43,8 @@ class Exits:
             self._descriptors[driver] = pidfd_open(pid), pid
 
     def left(self, driver: bytes, callback: Ended) -> None:
-        """Call back when a disconnected driver has exited, or at once if that cannot be observed."""
+        """Call back when a disconnected driver has exited, or at once if that cannot be
+        observed."""
         if driver not in self._descriptors:
             callback(False)
             return

@@ -40,7 +40,8 @@ _Hello = tuple[str, bytes, int, dict[str, Any]]
 
 
 class _DiedEarlyError(errors.RemoteProtocolError):
-    """A process was killed before it completed the handshake. This is not counted as a rejection."""
+    """A process was killed before it completed the handshake. This is not counted as a
+    rejection."""
 
 
 class Reception:
@@ -216,7 +217,8 @@ class Reception:
             print(f"refused {count} connections: {reason}", flush=True)
 
     def sweep(self, now: float) -> None:
-        """Retry waiting HELLOs and reject connections that have timed out. Called twice a second."""
+        """Retry waiting HELLOs and reject connections that have timed out. Called twice a
+        second."""
         self._reported.clear()
         for stream, (_role, process_id, _pid, _details) in list(self._hellos.items()):
             if process_id in self._processes.by_id:

@@ -122,7 +122,8 @@ class Processes:
         self.drivers.pop(process_id, None)
 
     def has_left(self, process_id: bytes) -> bool:
-        """Return whether a process has died recently, so that its last messages may still arrive."""
+        """Return whether a process has died recently, so that its last messages may still
+        arrive."""
         return process_id in self._gone
 
     def drop_classes(self, process_id: bytes) -> None:

@@ -90,7 +90,8 @@ class Post:
                 self._flush_later(process.lifeline, lambda: self._read_lifeline(process))
 
     def remind(self, process_id: ProcessId, kind: int, *fields: Any) -> None:
-        """Send a notification that will be repeated. Skip it if the control channel has a backlog."""
+        """Send a notification that will be repeated. Skip it if the control channel has a
+        backlog."""
         process = self._processes.by_id.get(process_id)
         if process and process.lifeline.outbound_bytes <= LIFELINE_BACKLOG_BYTES_MAX:
             self.tell(process_id, kind, *fields)
@@ -113,9 +114,9 @@ class Post:
                 if type(value) is Packed
                 else frames.pack(messages.ANSWER, packed, value)
             )
-        except errors.LocalProtocolError as long:
+        except errors.LocalProtocolError as too_long:
             size_error = errors.ClusterError(
-                f"there is too much to answer at once; ask for less: {long}"
+                f"there is too much to answer at once; ask for less: {too_long}"
             )
             reply = frames.pack(messages.ANSWER, encode_exception(size_error, where="node"), None)
         process.calls.queue(reply)

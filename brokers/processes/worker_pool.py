@@ -406,7 +406,8 @@ class Workers:
         return self._begun.noted_tasks(worker.region) if self._is_over(worker) else None
 
     def _is_over(self, worker: WorkerProcess) -> bool:
-        """Return whether a worker was reaped. Until then it may start work that is not logged yet."""
+        """Return whether a worker was reaped. Until then it may start work that is not logged
+        yet."""
         if worker.status is None and worker.pid:
             self._await_status(worker)
         return worker.status is not None
@@ -437,7 +438,8 @@ class Workers:
         self._close_pipe(worker, descriptor)
 
     def close(self) -> bool:
-        """End all workers and the zygote, and reap the zygote. Return whether all are known dead."""
+        """End all workers and the zygote, and reap the zygote. Return whether all are known
+        dead."""
         for process in list(self.by_process):
             self.kill(process)
         self.channel.close()

@@ -86,7 +86,8 @@ class ResourceSet:
 
     @property
     def offered(self) -> dict[str, int]:
-        """The free units under every name that a request may use. ResourcePools adds its bundles."""
+        """The free units under every name that a request may use. ResourcePools adds its
+        bundles."""
         return self.available
 
     @property
@@ -147,7 +148,8 @@ class ResourceSet:
         return self._grant(request, gpu_ids)
 
     def _spare(self, holders: Collection[Grant]) -> tuple[dict[str, int], dict[str, int]]:
-        """Return the units of these holders that are not overcommitted yet, by name and by device."""
+        """Return the units of these holders that are not overcommitted yet, by name and by
+        device."""
         spare = {name: -units for name, units in self._owed.items()}
         devices: dict[str, int] = {}
         for grant in holders:

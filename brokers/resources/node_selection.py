@@ -257,7 +257,8 @@ def _spread(request: Request, table: LoadTable, counter: int) -> bytes | None:
 def _sample(
     request: Request, table: LoadTable, locality: Locality, seed: int, *, free_only: bool
 ) -> Iterator[bytes]:
-    """Yield eligible nodes: this node, the nodes with inputs, and then others from a random start."""
+    """Yield eligible nodes: this node, the nodes with inputs, and then others from a random
+    start."""
     nodes = table.candidates
     first = [
         node

@@ -80,7 +80,8 @@ class Fitting:
         )
 
     def look_again(self) -> None:
-        """Recompute all sizes. If the largest node has left, a request may no longer fit any node."""
+        """Recompute all sizes. If the largest node has left, a request may no longer fit any
+        node."""
         for classes in self._learning.values():
             for each in classes:
                 self._fit(each)

@@ -86,7 +86,8 @@ class Places:
         )
 
     def stops_others(self, key: Shape) -> bool:
-        """Return whether this key waits for a CPU, so that the many other keys need not be tried."""
+        """Return whether this key waits for a CPU, so that the many other keys need not be
+        tried."""
         state = self._books
         return (
             len(state.queues.by_shape) >= SHAPES_MANY

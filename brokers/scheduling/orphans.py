@@ -63,7 +63,8 @@ class Orphans:
         return workers
 
     def over(self, now: float) -> list[ProcessId]:
-        """Remove and return the orphans that no node will take over. Called a few times a second."""
+        """Remove and return the orphans that no node will take over. Called a few times a
+        second."""
         expired = [worker for worker, orphan in self._left.items() if self._is_over(orphan, now)]
         for worker in expired:
             del self._left[worker]

@@ -121,14 +121,16 @@ class Lending:
         now: float,
         was_lost: bool = False,
     ) -> None:
-        """Handle BORROW: grant a worker, queue the request, or refuse it.
+        """Handle REQUEST_WORKER: grant a worker, queue the request, or refuse it.
 
         Raises RemoteProtocolError if a request with this number is still pending.
         """
         state = self._books
         name = requester + number.to_bytes(8, "big")
         if name in self.asked:
-            raise RemoteProtocolError(f"BORROW {number} of {requester.hex()} is already pending")
+            raise RemoteProtocolError(
+                f"REQUEST_WORKER {number} of {requester.hex()} is already pending"
+            )
         if patient:
             waits = any(
                 pending.borrower == requester
@@ -208,13 +210,14 @@ class Lending:
         return lease is not None and lease.borrower == requester
 
     def given_back(self, requester: bytes, worker: bytes, *, spent: bool) -> None:
-        """Handle GIVE_BACK. If `spent`, the worker must exit instead of rejoining the pool."""
+        """Handle RETURN_WORKER. If `spent`, the worker must exit instead of rejoining the pool."""
         if self.is_lent_to(requester, worker):
             del self.lent[worker]
             self._returned(worker, spent=spent)
 
     def end(self, requester: bytes, worker: bytes) -> None:
-        """Handle END_WORKER: kill a worker for its requester. The lease ends when the worker dies."""
+        """Handle KILL_WORKER: kill a worker for its requester. The lease ends when the worker
+        dies."""
         if self.is_lent_to(requester, worker):
             self._kill(worker, "the node that had leased it ended it")
 

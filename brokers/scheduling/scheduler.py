@@ -153,7 +153,7 @@ class Scheduler:
     # -- clients ---------------------------------------------------------------------------------
 
     def declare(self, client: bytes, number: int, spec: Sequence[Any]) -> None:
-        """Handle DECLARE_CLASS: register a client's function with its options."""
+        """Handle REGISTER_TASK_SPEC: register a client's function with its options."""
         task_class = self.classes[(client, number)] = TaskClass(client, number, spec)
         self.fitting.declared(task_class)
         if task_class.speculates:
@@ -393,7 +393,8 @@ class Scheduler:
         self.queues.parked.setdefault(group, [])
 
     def group_settled(self, group: bytes, actors: Iterable[bytes]) -> None:
-        """Queue or fail the parked tasks and these actors of a group that is now ready or removed."""
+        """Queue or fail the parked tasks and these actors of a group that is now ready or
+        removed."""
         parked = self.queues.parked.pop(group, None)
         if parked is None:
             return
@@ -669,7 +670,8 @@ class Scheduler:
         self.pump()
 
     def reclaimed(self, process: bytes, rows: list[list[Any]]) -> None:
-        """Handle RECLAIMED: requeue the ranges [client, first, low, high] that a worker gave up."""
+        """Handle STEAL_REPLY: requeue the ranges [client, first, low, high] that a worker gave
+        up."""
         worker = self.workers.get(process)
         if worker is None:
             return
@@ -714,7 +716,7 @@ class Scheduler:
         self.leases.ask(client, class_number)
 
     def unlease(self, client: bytes, process: bytes) -> None:
-        """Handle UNLEASE: return the worker to the pool."""
+        """Handle RETURN_LEASE: return the worker to the pool."""
         if self.leases.has(client, process):
             self._free(self.workers[process])
             self.pump()

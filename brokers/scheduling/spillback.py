@@ -332,7 +332,8 @@ class Borrowing:
         return before >= BATCH_TASKS
 
     def near_inputs(self, work: Range, locality: Locality, now: float) -> Shape:
-        """Return the key for a range with large inputs: it prefers the best node by data locality."""
+        """Return the key for a range with large inputs: it prefers the best node by data
+        locality."""
         key, table = work.shape, self.table
         bound = bool(key.where.node) or key.where.strategy == SPREAD
         cheap = locality.fetch_us(table.own) <= MOVE_US
@@ -527,7 +528,7 @@ class Borrowing:
     def lent(
         self, node: bytes, number: int, worker: bytes | None, gpu_ids: tuple[str, ...], now: float
     ) -> None:
-        """Handle LENT: start using the granted worker, or back off after a refusal."""
+        """Handle WORKER_GRANTED: start using the granted worker, or back off after a refusal."""
         request = self.requests.get(number)
         if request is None or request.node != node:
             if worker is not None:
@@ -581,12 +582,12 @@ class Borrowing:
             self._give_back(worker)
 
     def want_back(self, process: bytes, *, if_idle: bool = False) -> None:
-        """Handle WANTED_BACK: return a worker after its current task, or with `if_idle` only if
+        """Handle REVOKE_WORKER: return a worker after its current task, or with `if_idle` only if
         idle.
         """
         worker = self.borrowed.get(process)
         if worker is None:
-            return  # The revocation has crossed this node's GIVE_BACK.
+            return  # The revocation has crossed this node's RETURN_WORKER.
         if not worker.pooled:
             if not if_idle:
                 self._books.commands.append(MoveActors(process))

@@ -50,7 +50,8 @@ tasks."""
 
 
 class _Lifeline:
-    """Stands in for the control channel of a remote worker, by sending through the worker's node."""
+    """Stands in for the control channel of a remote worker, by sending through the worker's
+    node."""
 
     def __init__(self, members: Members, worker: bytes) -> None:
         self._members = members
@@ -202,7 +203,7 @@ class Loans:
         may_wait: bool,
         is_recovery: bool,
     ) -> None:
-        """Handle BORROW: a node requests a worker."""
+        """Handle REQUEST_WORKER: a node requests a worker."""
         self._scheduler.lending.borrow(
             node,
             number,
@@ -224,7 +225,7 @@ class Loans:
         gpu_ids: list[str],
         load: list[Any] | None,
     ) -> None:
-        """Handle LENT: a node grants a worker, or refuses and sends its current load."""
+        """Handle WORKER_GRANTED: a node grants a worker, or refuses and sends its current load."""
         if worker is not None:
             self.came(worker, pid)
         spillback = self._scheduler.borrowing
@@ -286,7 +287,8 @@ class Loans:
         self._gone(worker, reason, may_run=may_run, begun=begun)
 
     def worker_lost(self, worker: bytes, reason: str) -> None:
-        """Handle the loss of the link to a remote worker's node. The worker may still be running."""
+        """Handle the loss of the link to a remote worker's node. The worker may still be
+        running."""
         self._gone(worker, reason, may_run=True)
 
     def _gone(

@@ -81,7 +81,8 @@ class Books:
     # -- updates ---------------------------------------------------------------------------------
 
     def drop_shapes(self, predicate: Callable[[Shape], bool]) -> None:
-        """Forget the unused keys that match the predicate. Every scheduling pass visits all keys."""
+        """Forget the unused keys that match the predicate. Every scheduling pass visits all
+        keys."""
         self.queues.drop_shapes(predicate)
         for key in [each for each, workers in self.running.items() if not workers]:
             if predicate(key):
@@ -105,7 +106,8 @@ class Books:
         self.idle.setdefault(worker.env, []).append(worker)
 
     def take_idle(self, env: Environment) -> WorkerState | None:
-        """Take an idle worker with this environment, or a fresh worker that has served no job yet."""
+        """Take an idle worker with this environment, or a fresh worker that has served no job
+        yet."""
         pool = self.idle.get(env)
         if pool:
             return pool.pop()

@@ -123,7 +123,8 @@ class RunningTimes:
         return now - worker.reported - wait.total_s - waits_s
 
     def look(self, worker: WorkerState, *, again: bool) -> None:
-        """Request a sample of a local worker's CPU time. It takes two to show whether it is idle."""
+        """Request a sample of a local worker's CPU time. It takes two to show whether it is
+        idle."""
         sample = self._used.get(worker.process)
         is_new = sample is None or sample.reported != worker.reported
         if worker.lender is None and (again or is_new):

@@ -94,7 +94,7 @@ class Shape:
         return isinstance(other, Shape) and other._key == self._key
 
     def __repr__(self) -> str:
-        return f"Shape({self.amounts}, {dict(self.env)})"
+        return f"SchedulingKey({self.amounts}, {dict(self.env)})"
 
 
 class TaskClass:
@@ -155,7 +155,8 @@ class TaskClass:
         return int((least_us if is_near else _FAR_RUN_US) / self.estimate_us)
 
     def observe(self, mean_us: float, count: int) -> None:
-        """Move the estimate towards a measured mean, with a weight that grows with the sample size."""
+        """Move the estimate towards a measured mean, with a weight that grows with the sample
+        size."""
         self.has_run = True
         self.least_us = min(mean_us, self.least_us * 1.05)
         weight = min(0.5, 0.1 * count)
@@ -271,7 +272,8 @@ class Range:
         )
 
     def without(self, items: list[int]) -> list[Range]:
-        """Return the parts of the range between these items, which must be sorted and in the range."""
+        """Return the parts of the range between these items, which must be sorted and in the
+        range."""
         bounds = [self.low - 1, *items, self.high]
         return [self._part(low + 1, high) for low, high in pairwise(bounds) if low + 1 < high]
 

@@ -2,8 +2,8 @@
 
 Tasks are pipelined, so a worker has several at a time. If its current task turns out to be long or
 blocks, if the worker is stopped, or if its grantor revokes it, the scheduler requeues the tasks
-that it has not started. The worker itself says which those are (RECLAIM, RECLAIMED). Only a stopped
-worker cannot be asked; it loses just the tasks that may run twice.
+that it has not started. The worker itself says which those are (STEAL_REQUEST, STEAL_REPLY). Only a
+stopped worker cannot be asked; it loses just the tasks that may run twice.
 """
 
 from __future__ import annotations
