@@ -432,7 +432,8 @@ class Cluster:
         self.greet(link)
 
     def dial_again(self, address: str) -> None:
-        """Dial an address unless that is already in progress. A revoked key counts as a rejection."""
+        """Dial an address unless that is already in progress. A revoked key counts as a
+        rejection."""
         link = address.encode()
         if link in self.members.joining and self.links.knows(link):
             return

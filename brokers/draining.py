@@ -126,7 +126,7 @@ class Draining:
         ]
         yield "drivers connected to it", len(self._processes.drivers)
         served = [each for each in self._dispatcher.actors.values() if each.is_served]
-        yield "actors that those serve, until they close", len(served)
+        yield "actors that those drivers serve, until they close", len(served)
         yield "long-lived actors created there that would not survive it", len(lasting)
         pinned = sum(lease.for_actor for lease in leases)
         yield "actors of other nodes that can't restart on another node", pinned
@@ -142,7 +142,8 @@ class Draining:
     # -- other nodes -----------------------------------------------------------------------------
 
     def told(self, node: NodeId, blockers: list[str] | None) -> None:
-        """Handle LEAVING: record another node's blockers. None means that its drain was cancelled."""
+        """Handle LEAVING: record another node's blockers. None means that its drain was
+        cancelled."""
         if blockers is None:
             self.others.pop(node, None)
             self._objects.stays(node)

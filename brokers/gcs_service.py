@@ -217,8 +217,8 @@ class ClusterGcs:
         """Handle GCS_REPLICA: start or stop keeping a replica of the GCS on this node."""
         if self.keeper is None:
             return
-        change = "is to have the cluster's tables" if is_wanted else "is to have no tables any more"
-        print(f"this node {change}, as {by.hex()} says", flush=True)
+        change = "now keeps" if is_wanted else "no longer keeps"
+        print(f"this node {change} a replica of the GCS, as {by.hex()} asked", flush=True)
         self.keeper.remember(is_wanted=is_wanted)
         if self.enrolment is not None:
             self.enrolment.want(is_wanted=is_wanted)
@@ -253,7 +253,8 @@ class ClusterGcs:
             self._remember(known)
 
     def _list_followers(self) -> None:
-        """On the leader's node, refresh the list of learners: their tables can replace lost ones."""
+        """On the leader's node, refresh the list of learners: their tables can replace lost
+        ones."""
         now = self._cluster.node.loop.now
         if self._cluster.keys is None or not self.whereabouts.is_here or now < self._lists_at:
             return
@@ -368,12 +369,14 @@ class ClusterGcs:
             self._cluster.gcs.received(frame)
 
     def _hears(self, now: float) -> None:
-        """Tell the session that the local GCS process is alive and in the middle of a large frame."""
+        """Tell the session that the local GCS process is alive and in the middle of a large
+        frame."""
         if self._cluster.gcs is not None:
             self._cluster.gcs.session.hears(now)
 
     def head(self) -> bytes:
-        """Return the node that runs the only voter, or b"" if there are several or none is known."""
+        """Return the node that runs the only voter, or b"" if there are several or none is
+        known."""
         gcs = self._cluster.gcs
         return b"" if gcs is None or len(self.whereabouts.voters) > 1 else gcs.head
 

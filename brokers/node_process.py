@@ -157,7 +157,8 @@ def _open_outside(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
 
 
 def _named_by_ray(cluster: dict[str, Any] | None, capacity: int) -> dict[str, float]:
-    """Return the implicit resources of a Ray node: "node:ADDRESS", the head marker and the store."""
+    """Return the implicit resources of a Ray node: "node:ADDRESS", the head marker and the
+    store."""
     if cluster is not None and Role(cluster.get("role", Role.NODE)) is not Role.NODE:
         return {}  # A remote driver's node runs no work.
     if cluster is None:
@@ -304,7 +305,7 @@ def _last_line(directory: str) -> str:
         lines = [
             line for line in log.read()[-4000:].splitlines() if line and not _OWN_LINE.match(line)
         ]
-    return f", and its log has last: {lines[-1]}" if lines else ""
+    return f", and its log ends with: {lines[-1]}" if lines else ""
 
 
 def _signalled(node: Node, number: int) -> None:

@@ -77,7 +77,7 @@ def journal_lost(actor: Actor, journal_node: NodeId) -> errors.ReplayError:
     reason = f"its journal was lost with node {journal_node.hex()}"
     text = (
         f"{description} ({actor.actor.hex()}) can't come back as it was: {reason};"
-        ' survives="node" keeps a copy elsewhere'
+        ' survives="node" keeps a copy on another node'
     )
     return errors.ReplayError(text, actor_id=actor.actor.hex(), reason=reason)
 
@@ -99,7 +99,8 @@ def _died(actor: ActorId, description: str, reason: str, advice: str) -> bytes:
 def _unavailable(actor: ActorId, description: str, reason: str, *, is_sure: bool) -> bytes:
     started = "which had begun" if is_sure else "which may have begun"
     text = (
-        f"{description} ({actor.hex()}) lost this call, {started}: {reason}. The actor restarts: call it"
-        " again if running twice does no harm, or set max_task_retries so that zray does so"
+        f"{description} ({actor.hex()}) lost this call, {started}: {reason}. The actor"
+        " restarts: call it again if running twice does no harm, or set max_task_retries so that"
+        " zray does so"
     )
     return error_outcome(errors.ActorUnavailableError(text, actor_id=actor.hex(), reason=reason))

@@ -115,7 +115,6 @@ class ActorFences:
         return min(ends, default=float("inf"))
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         for actor, worker in self._places.items():
             assert actor in self._hosts[worker].actors
         for worker, remote in self._hosts.items():

@@ -145,7 +145,6 @@ class HostLeases:
         return self.promised_until.get(executing_node, float("-inf"))
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         foreign = {owner_node for owner_node in self.hosted.values() if owner_node != self.own}
         assert self._ask_at.keys() == foreign, "renewals do not match the owner nodes"
         for owner_node in (*self.granted_until, *self.promised_until):

@@ -753,7 +753,6 @@ class Dispatcher:
         return counts
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         assert not self.claiming & self.actors.keys(), "a live actor is releasing its name"
         for actor_id, actor in self.actors.items():
             assert actor.state != DEAD

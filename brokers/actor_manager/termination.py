@@ -98,7 +98,6 @@ class ActorEnds:
                 waiter.then(0, error)
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         for actor, waiters in self._waiting.items():
             assert waiters
             assert actor in self._changed or self._dispatcher.is_ending(actor), (

@@ -115,7 +115,8 @@ def _has_crashed(worker: WorkerProcess, worker_state: WorkerState) -> bool:
 
 
 def _is_told_of(node: NodeParts, worker: bytes) -> bool:
-    """Return whether to record the crash as a worker death. Otherwise its actors' deaths cover it."""
+    """Return whether to record the crash as a worker death. Otherwise its actors' deaths cover
+    it."""
     return not node.dispatcher.by_worker.get(worker) or node.dispatcher.may_restart(worker)
 
 
@@ -233,7 +234,8 @@ def _heirs_elsewhere(node: NodeParts, started_calls: Begun | None) -> list[Actor
 
 
 def _worker_left(node: NodeParts, job: str) -> None:
-    """Drop an ended job's lineage with its last worker, which may have added to it since the end."""
+    """Drop an ended job's lineage with its last worker, which may have added to it since the
+    end."""
     if job in node.scheduler.ended_jobs and not any(
         job_of(worker.env) == job for worker in node.scheduler.workers.values()
     ):

@@ -328,7 +328,8 @@ def _watch_actor(node: NodeParts, process: Process, actor: ActorId) -> None:
 
 
 def _kill_actor(node: NodeParts, process: Process, actor: ActorId, no_restart: bool) -> None:
-    """Kill an actor. Reply once the incarnation has stopped and, if it is dead, its name is free."""
+    """Kill an actor. Reply once the incarnation has stopped and, if it is dead, its name is
+    free."""
 
     def settled(incarnations: int, error: Exception | None) -> None:
         node.post.answer(process, incarnations, error)

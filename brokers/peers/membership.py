@@ -309,7 +309,6 @@ class Membership:
             self.commands.append(End(reason))
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         for node, row in self.living.items():
             assert row.alive
             assert row.node == node

@@ -518,7 +518,6 @@ class Groups:
             self.commands.append(Changed(group.record.group, state))
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         for group in self._groups.values():
             record = group.record
             assert record.seats.keys() <= set(range(len(record.bundles)))

@@ -250,7 +250,6 @@ class Reservations:
             self._settled.popitem(last=False)
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         for key, bundle in self.bundles.items():
             assert key == (bundle.group, bundle.index)
             assert bundle.committed or bundle.attempt > self._settled.get(bundle.group, -1)

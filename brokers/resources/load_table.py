@@ -314,7 +314,6 @@ class LoadTable:
         return _covers(self.rows[node].total, amounts)
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         assert self._sent.keys() <= self.rows.keys(), "sent work is counted for a removed node"
         assert self.own not in self._sent, "local work is counted as sent"
         alive = sorted(node for node, row in self.rows.items() if row.state == ALIVE)

@@ -52,7 +52,6 @@ class GroupStates:
             self.gone.popitem(last=False)
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         assert not self.known & self.gone.keys(), "a group is both known and removed"
         assert not self.unknown & (self.known | self.gone.keys()), (
             "a known group is being looked up"

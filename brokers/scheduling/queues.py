@@ -194,7 +194,6 @@ class TaskQueues:
         self._has_lost = any(key.was_lost for key in self.by_shape)
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         assert self.by_shape.keys() == self.counts.keys()
         for key, queue in self.by_shape.items():
             assert self.counts[key] == sum(work.high - work.low for work in queue)

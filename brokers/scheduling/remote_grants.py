@@ -306,7 +306,6 @@ class Lending:
                 self._want_back(worker, lease, if_idle=False)
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         workers = self._books.workers
         for worker in self.lent:
             worker_state = workers[worker]

@@ -760,7 +760,6 @@ class Scheduler:
         return {**self.books.statistics(), "second_runs": self.stragglers.statistics()}
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         self.books.check()
         self.borrowing.check()
         self.lending.check()

@@ -63,7 +63,6 @@ class Resting:
         self._until.pop(process, None)
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         workers = self._books.workers
         assert self._slow <= workers.keys(), "a dead worker is marked as slow"
         for process in self._until:

@@ -342,7 +342,6 @@ class Stragglers:
         }
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         self.resting.check()
         for task in self._twice:
             assert self._books.queues.holds(*task) or self._runs_of(task), f"{task} is nowhere"

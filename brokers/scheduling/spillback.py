@@ -642,7 +642,6 @@ class Borrowing:
         self.borrowed.pop(process, None)
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         self.table.check()
         self.groups.check()
         workers = self._books.workers

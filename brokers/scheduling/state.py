@@ -246,7 +246,6 @@ class Books:
         }
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         self.resources.check()
         self.queues.check()
         idle = [worker for pool in self.idle.values() for worker in pool]

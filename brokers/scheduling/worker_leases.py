@@ -190,7 +190,6 @@ class WorkerLeases:
         self.waiting.clear()
 
     def check(self) -> None:
-        """Raise AssertionError if an invariant is broken."""
         assert not (self.waiting and self._books.has_claims), (
             "a client waits for a lease while actors wait"
         )

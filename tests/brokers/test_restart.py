@@ -34,4 +34,4 @@ def test_a_node_that_was_given_up_stops_and_says_what_comes_then(capsys: Any) ->
     loop = Loop(new_poller(), Wake(), 0.0)
     end_life(loop, "its lease is over", begins_anew=True)
     assert loop.stopping == "fenced: its lease is over"
-    assert "begins another life" in capsys.readouterr().out
+    assert "restarts as a new node" in capsys.readouterr().out

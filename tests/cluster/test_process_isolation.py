@@ -122,7 +122,9 @@ def test_a_worker_that_exits_says_what_it_said_last(node):
         os.write(2, b"no such device\n")
         os._exit(3)
 
-    with pytest.raises(errors.WorkerCrashedError, match='status 3, and has said last "no such dev'):
+    with pytest.raises(
+        errors.WorkerCrashedError, match='status 3, and its last line was "no such dev'
+    ):
         _call(exit_with_words)
 
 

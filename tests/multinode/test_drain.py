@@ -113,7 +113,7 @@ def test_what_cannot_move_is_named_and_the_node_stays_and_works_on(cluster: Clus
         code, told = drain(first, second, "--timeout", "1.5")
         assert code == 1
         assert told["gone"] is False
-        assert told["waited_for"] == ["actors of others that can't start again elsewhere: 1"]
+        assert told["waited_for"] == ["actors of other nodes that can't restart on another node: 1"]
         assert not is_leaving(second)
         assert zray.get(bound.node.remote(), timeout=30) == second.node_id
         assert zray.get(at_any.remote(), timeout=30) == second.node_id

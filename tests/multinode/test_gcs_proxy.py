@@ -194,8 +194,8 @@ def test_a_node_that_was_declared_dead_hears_so_when_the_way_is_open_again(pair:
     for forwarder in (pair.forwarder, pair.back):
         forwarder.hear()
     # By itself it would end this life when its lease has been over for ten seconds.
-    wait_until(lambda: "begins another life" in pair.log(pair.node), 8)
-    assert "over for" not in pair.log(pair.node)
+    wait_until(lambda: "restarts as a new node" in pair.log(pair.node), 8)
+    assert "lease at the GCS expired" not in pair.log(pair.node)
     wait_until(lambda: pair.nodes() == [2, 2], 20)
 
 

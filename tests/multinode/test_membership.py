@@ -348,6 +348,6 @@ def test_a_node_that_is_told_to_end_between_two_lives_ends(cluster: Cluster) -> 
     log = Path(node.directory, "node.log")
     with stopped(node.pid):
         wait_until(lambda: known_to(cluster.nodes[0]) == 1, 10)
-    wait_until(lambda: "begins another life" in log.read_text(), 10)
+    wait_until(lambda: "restarts as a new node" in log.read_text(), 10)
     os.kill(node.pid, signal.SIGTERM)
     wait_until(lambda: exit_code(node.pid) is not None, 20)

@@ -248,7 +248,7 @@ _OF_THE_LOST = (
     "a message of a node that is not a member",
     "of a node that is dead",
     "GCS_CALL before LINK_HELLO",
-    "GCS_ANSWER to a node that knows of no GCS",
+    "GCS_REPLY to a node that knows of no GCS",
 )
 """What a node that was lost says until it hears of that is refused."""
 

@@ -83,7 +83,7 @@ def test_what_a_client_says_of_others_is_refused(kind: int, fields: list[Any]) -
 @pytest.mark.parametrize(("kind", "fields"), OF_OTHERS)
 @pytest.mark.parametrize("role", [Role.NODE, Role.CLIENT])
 def test_what_nobody_may_say_of_others_is_refused(role: Role, kind: int, fields: list[Any]) -> None:
-    with pytest.raises(BreachError, match="not its own"):
+    with pytest.raises(BreachError, match="not the sender's"):
         look(role, kind, fields)
 
 

@@ -77,7 +77,7 @@ def test_a_message_without_end_is_a_lie(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(gateway_calls, "INCOMPLETE_BYTES_MAX", 200)
     door = Door()
     sealed = seal(WORKER, DRIVER, [bytes(10_000)])
-    with pytest.raises(RoleError, match="more begun messages"):
+    with pytest.raises(RoleError, match="incomplete messages"):
         list(map(door.bring, sealed))
 
 

@@ -239,7 +239,7 @@ def test_no_field_takes_what_it_can_not_be(kind: int) -> None:
             ):
                 continue  # Any text, any bytes, rows of anything.
             fields[at] = value
-            with pytest.raises(BreachError, match=f"field '{name}'|not its own"):
+            with pytest.raises(BreachError, match=f"field '{name}'|not the sender's"):
                 _check(kind, fields)
 
 
@@ -297,7 +297,7 @@ def test_a_node_speaks_for_itself_and_to_whom_it_speaks(kind: int) -> None:
         fields = replaced(HONEST[kind], node, OTHER)
         if fields == HONEST[kind] or (kind == peer_messages.STORED_AT and node == THEIRS):
             continue
-        with pytest.raises(BreachError, match="not its own"):
+        with pytest.raises(BreachError, match="not the sender's"):
             _check(kind, fields)
 
 

@@ -26,7 +26,7 @@ def test_a_real_time_signal_is_told_by_number_and_name() -> None:
 
 def test_who_exits_by_itself_is_quoted_unless_all_was_well() -> None:
     assert describe_exit(3 << 8, "no such device") == (
-        'it exited with status 3, and has said last "no such device"'
+        'it exited with status 3, and its last line was "no such device"'
     )
     assert describe_exit(3 << 8) == "it exited with status 3"
     assert describe_exit(0, "done") == "it exited with status 0"

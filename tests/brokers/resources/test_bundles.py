@@ -139,7 +139,7 @@ def test_a_shut_bundle_lets_nobody_in_and_closes_when_it_is_empty():
     assert found.offered_total == found.total
     assert found.drawn_from(GROUP, [0]) == {drawn.number}
     assert found.drawn_from(GROUP, [1]) == set()
-    with pytest.raises(InternalError, match="over somebody"):
+    with pytest.raises(InternalError, match="while in use"):
         found.close(GROUP, 0)
     found.release(drawn)
     assert not found.fits(cpus(1))
