@@ -12,18 +12,19 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 _LOOK_BACK = 64
-"""So many of a list are looked at for one that was the same process's: some microseconds, where the
-first touch of another's pages takes a hundred. With 8 workers 16 would miss twice as often."""
+"""The number of free-list entries that are searched for a block of the same process. The search
+takes microseconds, and the first touch of another process's pages takes 100. With 8 workers, a
+depth of 16 would miss twice as often."""
 
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """A piece of the segment.
+    """A range of the segment.
 
     Attributes:
-        offset: where it begins, in bytes.
-        nbytes: its length, whole pages.
-        fresh: some page of it may have no memory behind it yet and has to be committed.
+        offset: the start, in bytes.
+        nbytes: the length, which is a multiple of the page size.
+        fresh: whether the extent may have pages that are not committed yet.
     """
 
     offset: int
@@ -32,10 +33,9 @@ class Extent:
 
 
 class Allocator:
-    """The only allocator of a segment. Offsets and sizes inside are in pages."""
+    """The allocator of one segment. Its private offsets and sizes are in pages."""
 
     def __init__(self, capacity_bytes: int, page_bytes: int) -> None:
-        """Begin with an empty segment of `capacity_bytes`, whole pages, none of them touched."""
         if capacity_bytes <= 0 or capacity_bytes % page_bytes:
             raise ValueError(f"the capacity must be whole pages of {page_bytes} bytes")
         self.capacity_bytes = capacity_bytes
@@ -45,26 +45,26 @@ class Allocator:
         self._used: dict[int, int] = {}
         self._quick: dict[int, list[int]] = {}
         self._had: dict[int, bytes] = {}
-        """Who was given the extent that begins here, as long as it is used or in a quick list."""
+        """The process that last got the extent at each start page, while it is used or in a quick
+        list."""
         self._blocks = _FreeBlocks()
-        # Pages from _frontier on were never handed out; those below _committed have memory.
+        # Pages from _frontier on were never allocated. Pages below _committed have memory.
         self._frontier = 0
         self._committed = 0
 
     @property
     def free_bytes(self) -> int:
-        """Bytes that are not handed out, in however many pieces."""
+        """Return the number of free bytes, however fragmented they are."""
         return self.capacity_bytes - self.used_bytes
 
     def allocate(
         self, nbytes: int, *, may_grow: bool = True, process: bytes = b""
     ) -> Extent | None:
-        """Hand out at least `nbytes`; None where no free piece is that large.
+        """Allocate at least `nbytes`. Return None if no free block is large enough.
 
         Args:
-            nbytes: what is wanted.
-            may_grow: whether it may be memory that nobody has touched yet.
-            process: who will write to it; b"": whoever.
+            may_grow: whether the extent may include memory that has never been touched.
+            process: the process that will write to the extent, or b"" if that is unknown.
         """
         if nbytes <= 0:
             raise ValueError(f"cannot allocate {nbytes} bytes")
@@ -81,10 +81,10 @@ class Allocator:
         return None if start is None else self._hand_out(start, pages, process)
 
     def free(self, offset: int) -> int:
-        """Take an extent back; returns its length in bytes.
+        """Free an extent and return its length in bytes.
 
         Raises:
-            ValueError: nothing is handed out at `offset`: a double free, or no offset at all.
+            ValueError: no extent is allocated at `offset`, for example after a double free.
         """
         start, within = divmod(offset, self._page_bytes)
         pages = 0 if within else self._used.pop(start, 0)
@@ -95,34 +95,36 @@ class Allocator:
         return pages * self._page_bytes
 
     def prefaulted(self, nbytes: int) -> None:
-        """Learn that the first `nbytes` have memory behind them: extents there are not fresh."""
+        """Record that the first `nbytes` are committed, so that extents there are not fresh."""
         self._committed = max(self._committed, min(nbytes // self._page_bytes, self._capacity))
 
     def check(self) -> None:
-        """Assert that every page below the frontier is used, in a list or free, exactly once."""
+        """Assert that each page below the frontier is in exactly one used, quick or free block."""
         self._blocks.check()
-        pieces = [(start, pages, "used") for start, pages in self._used.items()]
+        blocks = [(start, pages, "used") for start, pages in self._used.items()]
         for pages, starts in self._quick.items():
-            pieces += [(start, pages, "quick") for start in starts]
-        pieces += [(start, pages, "free") for start, pages in self._blocks.items()]
+            blocks += [(start, pages, "quick") for start in starts]
+        blocks += [(start, pages, "free") for start, pages in self._blocks.items()]
         end, before = 0, ""
-        for start, pages, kind in sorted(pieces):
-            assert start == end, f"pages {end} to {start} are lost or in two pieces"
-            assert pages > 0, f"an empty piece at {start}"
-            assert (kind, before) != ("free", "free"), f"free blocks meet at {start}"
+        for start, pages, kind in sorted(blocks):
+            assert start == end, f"pages {end} to {start} are lost or in two blocks"
+            assert pages > 0, f"an empty block at {start}"
+            assert (kind, before) != ("free", "free"), (
+                f"adjacent free blocks at {start} were not coalesced"
+            )
             end, before = start + pages, kind
         assert end == self._frontier <= self._capacity
-        assert len(self._had) == len(pieces) - len(self._blocks.items())
+        assert len(self._had) == len(blocks) - len(self._blocks.items())
         assert self.used_bytes == sum(self._used.values()) * self._page_bytes
         assert 0 <= self._committed <= self._capacity
 
-    # -- inside ------------------------------------------------------------------------------
+    # -- internals -------------------------------------------------------------------------------
 
     def _take_quick(self, quick: list[int], process: bytes) -> int:
-        had = self._had
-        if had[quick[-1]] != process:
+        last_user = self._had
+        if last_user[quick[-1]] != process:
             for at in range(len(quick) - 2, max(-1, len(quick) - _LOOK_BACK - 1), -1):
-                if had[quick[at]] == process:
+                if last_user[quick[at]] == process:
                     return quick.pop(at)
         return quick.pop()
 
@@ -137,7 +139,7 @@ class Allocator:
         return Extent(start * self._page_bytes, nbytes, fresh)
 
     def _take_frontier(self, pages: int, may_grow: bool) -> int | None:
-        """Take memory never handed out, together with the free block that ends where it begins."""
+        """Allocate from unused memory, starting with the free block that adjoins the frontier."""
         tail = self._blocks.ending_at(self._frontier)
         start = self._frontier - tail
         if start + pages > (self._capacity if may_grow else self._committed):
@@ -148,7 +150,7 @@ class Allocator:
         return start
 
     def _empty_quick_lists(self) -> None:
-        """Coalesce what lies in the lists. Each free pays for at most one of these steps."""
+        """Coalesce the blocks in the quick lists. The amortized cost is one step for each free."""
         for pages, starts in self._quick.items():
             for start in starts:
                 del self._had[start]
@@ -157,25 +159,25 @@ class Allocator:
 
 
 class _FreeBlocks:
-    """Free blocks, no two of them neighbours, in bins by size: four bins for each doubling."""
+    """Coalesced free blocks in segregated bins, with four bins for each power of two."""
 
     def __init__(self) -> None:
         self._pages_at: dict[int, int] = {}
         self._start_before: dict[int, int] = {}
         self._bins: dict[int, dict[int, int]] = {}
-        self._filled = 0  # Bit b is set where bin b has a block.
+        self._filled = 0  # Bit b is set if bin b has a block.
 
     def items(self) -> list[tuple[int, int]]:
-        """All blocks: (start, pages)."""
+        """Return (start, pages) of every block."""
         return list(self._pages_at.items())
 
     def ending_at(self, end: int) -> int:
-        """Pages of the block that ends at `end`; 0 where none does."""
+        """Return the size in pages of the block that ends at `end`, or 0 if there is none."""
         start = self._start_before.get(end)
         return 0 if start is None else end - start
 
     def add(self, start: int, pages: int) -> None:
-        """Add a block, joined with its free neighbours."""
+        """Add a block and merge it with its free neighbours."""
         after = self._pages_at.get(start + pages)
         if after is not None:
             self.remove(start + pages, after)
@@ -192,7 +194,6 @@ class _FreeBlocks:
         self._filled |= 1 << index
 
     def remove(self, start: int, pages: int) -> None:
-        """Remove exactly this block."""
         del self._pages_at[start]
         del self._start_before[start + pages]
         index = _bin_of(pages)
@@ -202,11 +203,11 @@ class _FreeBlocks:
             self._filled &= ~(1 << index)
 
     def take(self, pages: int) -> int | None:
-        """Take `pages` out of a block that is not much larger if there is one."""
-        found = self._find(pages)
-        if found is None:
+        """Cut `pages` from a block that fits well, and return the start; None if none fits."""
+        block = self._find(pages)
+        if block is None:
             return None
-        start, size = found
+        start, size = block
         self.remove(start, size)
         if size > pages:
             self.add(start + pages, size - pages)
@@ -224,20 +225,24 @@ class _FreeBlocks:
         return next(reversed(self._bins[index].items()))
 
     def check(self) -> None:
-        """Assert that the three views of the blocks agree."""
+        """Assert that the three indexes of the blocks agree."""
         seen = 0
         for index, blocks in self._bins.items():
-            assert bool(blocks) == bool(self._filled >> index & 1), f"bin {index} and its bit"
+            assert bool(blocks) == bool(self._filled >> index & 1), (
+                f"bin {index} disagrees with its bit"
+            )
             for start, pages in blocks.items():
                 assert _bin_of(pages) == index, f"a block of {pages} pages in bin {index}"
-                assert self._pages_at[start] == pages, f"the block at {start}"
-                assert self._start_before[start + pages] == start, f"the end of {start}"
+                assert self._pages_at[start] == pages, f"the block at {start} has two sizes"
+                assert self._start_before[start + pages] == start, (
+                    f"the block at {start} is not indexed by its end"
+                )
                 seen += 1
         assert seen == len(self._pages_at) == len(self._start_before)
 
 
 def _bin_of(pages: int) -> int:
-    """Number of the bin: the two bits below the highest one choose among four."""
+    """Return the bin for a size. The two bits after the highest select one of four bins."""
     magnitude = pages.bit_length() - 1
     quarter = (pages >> magnitude - 2) & 3 if magnitude >= 2 else (pages << 2 - magnitude) & 3
     return magnitude << 2 | quarter

@@ -1,11 +1,17 @@
-"""What a node says to another waits until the homes of what it holds have counted it.
+"""Delays a node's outgoing messages until its new remote references are acknowledged.
 
-What    Links are in order for each pair of nodes, and references go round in threes: C has got a
-        reference to A's object from B and answers B; B drops its own. If B's RELEASE overtook C's
-        HOLD on their ways to A, the object would be freed under C. So what C says to B is kept
-        back until A has acknowledged all HOLDs that C sent before; what C says to A follows them
-        on the same link. Without third nodes nothing waits.
-Never   changes the order of what goes to one node, or keeps a HOLD back.
+This closes the classic three-party race of distributed reference counting. Node C gets a reference
+to an object of node A from node B. C replies to B, and B then drops its own reference. Links are
+ordered only for each pair of nodes, so B's REMOVE_REF could reach A before C's ADD_REF, and A would
+free the object while C uses it.
+
+C therefore delays its messages to B until A has acknowledged every ADD_REF that C sent before them.
+Messages to A itself need not wait, because they follow the ADD_REF on the same link, so nothing
+waits between two nodes. The barrier never delays an ADD_REF, and never reorders the messages that
+it admits for one node.
+
+The cost is a round trip, and only if a third node's object is passed on. The alternative, an owner
+node that tracks every transfer of a reference, would cost a message for each transfer.
 """
 
 from __future__ import annotations
@@ -17,37 +23,37 @@ from zray.protocol.ids import NodeId
 
 
 class HoldFence:
-    """The messages of one node that wait, and what for."""
+    """The unacknowledged ADD_REF messages of one node, and the messages that wait for them."""
 
     def __init__(self) -> None:
         self._sent = 0
-        """HOLDs sent so far: each has this number as its own."""
+        """The number of ADD_REF messages sent, which is also the sequence number of the latest."""
         self._unanswered: dict[NodeId, deque[int]] = {}
-        """Their numbers by home, the oldest first; none is empty."""
+        """The unacknowledged sequence numbers by owner node, oldest first. No queue is empty."""
         self._waiting: dict[NodeId, deque[tuple[int, Any]]] = {}
-        """By receiver, in order: the newest HOLD before it, and the message; none is empty."""
+        """(latest earlier sequence number, message) by receiver, in order. No queue is empty."""
 
     @property
     def is_open(self) -> bool:
-        """Whether nothing has to wait."""
+        """Return whether every message may be sent at once."""
         return not self._unanswered and not self._waiting
 
-    def held(self, home: NodeId) -> None:
-        """A HOLD is sent to this home, or will be as soon as it is there."""
+    def held(self, owner_node: NodeId) -> None:
+        """Record an ADD_REF that is sent to this node now, or as soon as it is connected."""
         self._sent += 1
-        self._unanswered.setdefault(home, deque()).append(self._sent)
+        self._unanswered.setdefault(owner_node, deque()).append(self._sent)
 
-    def counted(self, home: NodeId, count: int) -> None:
-        """The home has counted so many more of them."""
-        unanswered = self._unanswered.get(home)
-        while unanswered and count > 0:
-            unanswered.popleft()
+    def counted(self, owner_node: NodeId, count: int) -> None:
+        """Record that an owner node has acknowledged ``count`` more ADD_REF messages."""
+        unacked = self._unanswered.get(owner_node)
+        while unacked and count > 0:
+            unacked.popleft()
             count -= 1
-        if not unanswered:
-            self._unanswered.pop(home, None)
+        if not unacked:
+            self._unanswered.pop(owner_node, None)
 
     def admit(self, receiver: NodeId, message: Any) -> bool:
-        """Return whether a message may go now; where not, it is kept for ready()."""
+        """Return whether a message may be sent now. If not, queue it for ready()."""
         waiting = self._waiting.get(receiver)
         if waiting is None:
             if self._oldest(receiver) > self._sent:
@@ -57,7 +63,7 @@ class HoldFence:
         return False
 
     def ready(self) -> list[tuple[NodeId, Any]]:
-        """Return what need not wait any longer, in order for each receiver."""
+        """Remove and return the messages that no longer have to wait, in order by receiver."""
         ready: list[tuple[NodeId, Any]] = []
         for receiver, waiting in list(self._waiting.items()):
             oldest = self._oldest(receiver)
@@ -68,26 +74,29 @@ class HoldFence:
         return ready
 
     def _oldest(self, receiver: NodeId) -> int:
-        """Return the number of the oldest HOLD that this receiver's messages wait for."""
+        """Return the oldest sequence number that blocks messages to this receiver."""
         return min(
-            (numbers[0] for home, numbers in self._unanswered.items() if home != receiver),
+            (
+                numbers[0]
+                for owner_node, numbers in self._unanswered.items()
+                if owner_node != receiver
+            ),
             default=self._sent + 1,
         )
 
     def node_lost(self, node: NodeId) -> None:
-        """Wait for a node no more, and keep nothing for it."""
+        """Stop waiting for a lost node, and drop the messages for it."""
         self._unanswered.pop(node, None)
         self._waiting.pop(node, None)
 
     def statistics(self) -> dict[str, int]:
-        """Return counts for status and tests."""
         return {
             "unanswered_holds": sum(map(len, self._unanswered.values())),
             "waiting_messages": sum(map(len, self._waiting.values())),
         }
 
     def check(self) -> None:
-        """Assert that nothing waits that could go."""
+        """Assert that every queued message is still blocked."""
         assert all(self._unanswered.values())
         for receiver, waiting in self._waiting.items():
             assert waiting

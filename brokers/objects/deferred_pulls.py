@@ -1,9 +1,8 @@
-"""Pulls from nodes that live and are not linked: they begin when one of these is there.
+"""Pulls that wait until this node has a link to one of their sources.
 
-What    Links are made one by one, and one that breaks is dialled again: the home of an object may
-        name a node as a source that this one does not reach yet. Such a pull waits for it, a
-        bounded time, instead of taking the object for lost.
-Never   pulls; knows who is on its way: it is told.
+Links are established one at a time and are redialled after a break, so an owner node may name a
+source that this node cannot reach yet. The pull then waits for a limited time instead of treating
+the object as lost.
 """
 
 from __future__ import annotations
@@ -15,11 +14,11 @@ from zray.protocol.ids import NodeId, ObjectId
 from .types import Pull
 
 WAIT_S = 5.0
-"""A pull whose sources have not been reached by then has failed."""
+"""A pull fails if none of its sources has connected within this time."""
 
 
 class UnreachedPulls:
-    """The pulls of one node that wait for a link."""
+    """The deferred pulls of one node."""
 
     def __init__(self) -> None:
         self._waiting: dict[ObjectId, tuple[float, Pull]] = {}
@@ -28,7 +27,7 @@ class UnreachedPulls:
         return len(self._waiting)
 
     def wait(self, pull: Pull, now: float) -> None:
-        """Keep a pull; once more for the same object renews who has it, and no deadline."""
+        """Defer a pull. Deferring it again updates its sources but not its deadline."""
         until = now + WAIT_S
         before = self._waiting.get(pull.object)
         if before is not None:
@@ -36,23 +35,23 @@ class UnreachedPulls:
         self._waiting[pull.object] = until, pull
 
     def joined(self, node: NodeId) -> list[Pull]:
-        """Return the pulls that may begin now that this node is there."""
+        """Remove and return the pulls that can start now that this node is connected."""
         ready = [pull for _until, pull in self._waiting.values() if node in pull.sources]
         for pull in ready:
             del self._waiting[pull.object]
         return ready
 
-    def cancel(self, identity: ObjectId) -> bool:
-        """Forget a pull that nobody waits for; False: it does not wait here."""
-        return self._waiting.pop(identity, None) is not None
+    def cancel(self, object_id: ObjectId) -> bool:
+        """Cancel a pull. Return False if it was not deferred."""
+        return self._waiting.pop(object_id, None) is not None
 
-    def failed(self, now: float, is_coming: Callable[[NodeId], bool]) -> list[ObjectId]:
-        """Return, and forget, those that have waited too long or have nobody to wait for."""
+    def failed(self, now: float, is_connecting: Callable[[NodeId], bool]) -> list[ObjectId]:
+        """Remove and return the pulls that have timed out or have no source left to wait for."""
         failed = [
-            identity
-            for identity, (until, pull) in self._waiting.items()
-            if now >= until or not any(map(is_coming, pull.sources))
+            object_id
+            for object_id, (until, pull) in self._waiting.items()
+            if now >= until or not any(map(is_connecting, pull.sources))
         ]
-        for identity in failed:
-            del self._waiting[identity]
+        for object_id in failed:
+            del self._waiting[object_id]
         return failed

@@ -1,11 +1,40 @@
-"""The object directory: shared objects and actors' references, and who holds them.
+"""The object directory: the locations of a node's objects, and distributed reference counting.
 
-What    An entry exists from the moment a reference escapes its process until nobody holds it:
-        no process (signed units, because a transfer and a release may cross), no object that
-        contains it. A process that was told where an object lies has it pinned there.
-        Of an object of another node, the *home*, an entry counts this node's own holders; the
-        home counts this node as one while there are any, and knows who has a copy.
-Never   touches memory or files: it says which extent or file is free.
+An object must stay available while any process in the cluster can still use it, and its memory must
+be freed soon afterwards, even if processes or nodes die. An object is private to its owner, and
+costs no message, until its reference is pickled or a worker stores it as a result. From then on it
+has an entry here, until its last holder is gone.
+
+Reference counting. A holder is a process, another node, an object that contains the reference, or
+one of the internal holders in types.py. Counts are kept per holder, so the death of a process or
+node releases exactly its references. They are signed, because a release may arrive before the
+matching transfer; an entry is dropped only when every count is zero, no process waits for it, and
+its owner has released the result that was registered for it. Dropping an entry releases the
+references nested in its value. Actor handles are counted in the same way.
+
+Across nodes, counting has two levels. The owner node of an object is the node in its id. Any other
+node treats the object as foreign: it counts its own holders, and the owner node counts that node
+once while it has any (ownership.py). borrow_barrier.py keeps a release from overtaking the
+reference that replaces it.
+
+Locations. An entry starts without an outcome, and LOCATE requests wait on it. Its value is then
+inline, in an extent, in a spill file, or only on other nodes. A request restores or pulls the value
+as needed, with the priority of the most urgent waiter. The owner node tracks all copies. It names
+nodes that are still pulling as sources too, so a broadcast forms a pipeline. A node that stores a
+result for another node has the primary copy, and keeps it until the owner node releases it. Other
+copies may be evicted.
+
+A process that has been told an object's offset has it pinned. The object is not spilled or evicted
+until the process has sent UNPINNED, has released the object, or has died. If a retried task stores
+a second value, both extents stay until the entry is dropped, because a process may have been told
+of either.
+
+Failures. If a process dies, its pending objects fail with OwnerDiedError. A failed pull is retried
+with the remaining sources, up to three times. If no copy is left, the outcome becomes
+all_copies_lost_outcome, and the next request starts lineage reconstruction (reconstruction.py). If
+the owner node dies, its successor rebuilds the entries (ownership.py).
+
+The directory is a pure state machine. It appends to ``commands``, and the node performs them.
 """
 
 from __future__ import annotations
@@ -43,256 +72,261 @@ from .types import (
 )
 
 _PULLS_MAX = 3
-"""In a row, before those who wait are told that it cannot be had."""
+"""The number of consecutive failed pulls after which the waiters get an error."""
 
 
 class ObjectDirectory:
-    """All shared objects of one node."""
+    """The entries of all shared objects that one node knows."""
 
-    def __init__(self, home: NodeId = b"") -> None:
-        self.home = home
-        """This node; b"" where there are no others."""
+    def __init__(self, node_id: NodeId = b"") -> None:
+        self.home = node_id
+        """This node's id, or b"" if the node is not in a cluster."""
         self.entries: dict[ObjectId, Entry] = {}
         self.alive: set[ProcessId] = {LINEAGE, TAKEOVER, ESTATE}
-        """Whose holds count: processes of this node, and other nodes."""
+        """The holders whose references count: local processes, other nodes and internal holders."""
         self.nodes: set[NodeId] = set()
-        """Other nodes that are there."""
+        """The other nodes that are connected."""
         self.gone: set[NodeId] = set()
         self.held_by: dict[ProcessId, set[ObjectId]] = {}
         self._awaited_by: dict[ProcessId, set[ObjectId]] = {}
-        """What each waits for. It may hold far more than that."""
+        """The objects that each process waits for, usually far fewer than it holds."""
         self.actors: set[ObjectId] = set()
-        """Living actors of this node."""
+        """The live actors that this node owns."""
         self.commands: list[Command] = []
         self.homes = Homes(self, resolve=self._resolve, settle=self._settle)
         self.is_foreign = self.homes.is_foreign
-        """Whether another node keeps an object's books."""
+        """Returns whether another node is an object's owner node."""
         self.evacuation = Evacuation(self)
         self.copies = SecondCopies(self, resolve=self._resolve)
         self.reconstruction = Reconstruction(
             self, resolve=self._resolve, refuse=self._refuse, settle=self._settle
         )
         self.owner_died_outcome = b""
-        """Set by the node: the outcome of what a dead process never published."""
+        """The error for an object whose owner died before it had a value. The node sets these
+        four."""
         self.lost_outcome = b""
         self.home_died_outcome = b""
-        """Of what the dead node's processes owned and this node has no copy of."""
+        """The error for an object whose owner node has died, if there is no local copy."""
         self.copies_died_outcome = b""
-        """Of what only dead nodes had."""
+        """The error for an object whose copies were all on dead nodes."""
 
     def process_joined(self, process: ProcessId) -> None:
-        """Count a process's references from here on."""
+        """Start counting the references of a process."""
         self.alive.add(process)
 
-    def entry(self, identity: ObjectId) -> Entry:
-        """Return what is known of an object, from now on if nothing was."""
-        entry = self.entries.get(identity)
+    def entry(self, object_id: ObjectId) -> Entry:
+        """Return the entry of an object, creating it if necessary."""
+        entry = self.entries.get(object_id)
         if entry is None:
-            entry = self.entries[identity] = Entry()
-            entry.known = self.is_foreign(identity)  # Its home says whether there is such a one.
-            if self.homes.is_inherited(identity):
+            entry = self.entries[object_id] = Entry()
+            entry.known = self.is_foreign(object_id)  # Only its owner node knows whether it exists.
+            if self.homes.is_inherited(object_id):
                 entry.known = True
-                if not self.homes.gathers(identity):
+                if not self.homes.gathers(object_id):
                     entry.outcome = self.copies_died_outcome
-            if identity in self.actors:
-                # All had let go of it, and somebody has found it by its name before it ended.
+            if object_id in self.actors:
+                # All handles were released, but a process found the actor by name before it ended.
                 entry.counts_handles()
         return entry
 
-    def add(self, identity: ObjectId, entry: Entry, holder: bytes, units: int) -> None:
-        """Count units of a holder, more or less."""
+    def add(self, object_id: ObjectId, entry: Entry, holder: bytes, delta: int) -> None:
+        """Change a holder's reference count by ``delta``. Dead holders are ignored."""
         if len(holder) == 8 and holder not in self.alive:
             return
-        left = entry.holders.get(holder, 0) + units
-        if left:
-            entry.holders[holder] = left
+        count = entry.holders.get(holder, 0) + delta
+        if count:
+            entry.holders[holder] = count
             if len(holder) == 8:
-                self.held_by.setdefault(holder, set()).add(identity)
+                self.held_by.setdefault(holder, set()).add(object_id)
         else:
             entry.holders.pop(holder, None)
             if len(holder) == 8:
-                self.held_by.get(holder, set()).discard(identity)
+                self.held_by.get(holder, set()).discard(object_id)
                 if entry.registered != holder:
                     entry.pinned.discard(holder)
-        self.homes.tell(identity, entry)
+        self.homes.tell(object_id, entry)
 
-    def _settle(self, identity: ObjectId, entry: Entry) -> None:
-        """Drop an entry that nobody holds."""
+    def _settle(self, object_id: ObjectId, entry: Entry) -> None:
+        """Drop an entry if nothing references it or waits for it."""
         if entry.holders or entry.waiters or entry.registered is not None:
             return
-        if self.entries.pop(identity, None) is None:
+        if self.entries.pop(object_id, None) is None:
             return
-        self.evacuation.dropped(identity)
-        self.reconstruction.dropped(identity)
-        self.copies.dropped(identity)
+        self.evacuation.dropped(object_id)
+        self.reconstruction.dropped(object_id)
+        self.copies.dropped(object_id)
         if entry.is_actor:
-            self.commands.append(Unreferenced(identity))
+            self.commands.append(Unreferenced(object_id))
         if entry.held_at_home:
-            self.commands.append(ReleaseAt(self.homes.of(identity), identity))
+            self.commands.append(ReleaseAt(self.homes.of(object_id), object_id))
         if entry.pulling is not None:
-            self.commands.append(CancelPull(identity))
+            self.commands.append(CancelPull(object_id))
         for node in sorted(entry.kept_at):
-            self.commands.append(ReleaseAt(node, identity))
-        self._drop_value(identity, entry)
+            self.commands.append(ReleaseAt(node, object_id))
+        self._drop_value(object_id, entry)
 
-    def _drop_value(self, identity: ObjectId, entry: Entry) -> None:
+    def _drop_value(self, object_id: ObjectId, entry: Entry) -> None:
         if entry.offset >= 0:
             self.commands.append(FreeExtent(entry.offset))
             entry.offset = -1
         copies, entry.copies = entry.copies, []
         self.commands.extend(map(FreeExtent, copies))
         if entry.file is not None:
-            self.commands.append(DeleteSpilled(identity, entry.file))
+            self.commands.append(DeleteSpilled(object_id, entry.file))
             entry.file = None
         contained, entry.contained = entry.contained, []
         for inner in contained:
-            found = self.entries.get(inner)
-            if found is not None:
-                self.add(inner, found, identity, -1)
-                self._settle(inner, found)
+            inner_entry = self.entries.get(inner)
+            if inner_entry is not None:
+                self.add(inner, inner_entry, object_id, -1)
+                self._settle(inner, inner_entry)
 
-    # -- what processes say ----------------------------------------------------------------------
+    # -- messages from processes -----------------------------------------------------------------
 
     def share(
         self,
         process: ProcessId,
-        identity: ObjectId,
-        found: bytes | None,
+        object_id: ObjectId,
+        result: bytes | None,
         contained: list[ObjectId],
         *,
         first: bool,
     ) -> None:
-        """SHARE: the owner's reference escapes, or (not ``first``) its outcome has arrived."""
+        """Handle SHARE: a reference leaves its owner (``first``), or its outcome arrives."""
         if first:
-            entry = self.entry(identity)
+            entry = self.entry(object_id)
             entry.known = True
-            self.add(identity, entry, process, 1)
+            self.add(object_id, entry, process, 1)
         else:
-            known = self.entries.get(identity)
-            if known is None:
-                return  # Everybody has let go of it before it had a value.
-            entry = known
-        if found is not None and entry.outcome is None:
-            self.contain(identity, entry, contained)
-            self._resolve(identity, entry, found)
-        self._settle(identity, entry)
+            existing = self.entries.get(object_id)
+            if existing is None:
+                return  # All references were released before the value existed.
+            entry = existing
+        if result is not None and entry.outcome is None:
+            self.contain(object_id, entry, contained)
+            self._resolve(object_id, entry, result)
+        self._settle(object_id, entry)
 
-    def contain(self, identity: ObjectId, entry: Entry, contained: list[ObjectId]) -> None:
-        """Let an object hold what its value contains."""
+    def contain(self, object_id: ObjectId, entry: Entry, contained: list[ObjectId]) -> None:
+        """Make an object a holder of the references nested in its value."""
         entry.contained.extend(contained)
         for inner in contained:
-            self.add(inner, self.entry(inner), identity, 1)
+            self.add(inner, self.entry(inner), object_id, 1)
 
     def register(
         self,
         process: ProcessId,
-        identity: ObjectId,
+        object_id: ObjectId,
         offset: int,
         nbytes: int,
         contained: list[ObjectId],
         holder: ProcessId,
     ) -> None:
-        """REGISTER: an extent holds this sealed object, for ``holder``."""
-        entry = self._made(process, identity, contained, holder)
+        """Handle REGISTER: an extent contains this sealed object, which is for ``holder``."""
+        entry = self._made(process, object_id, contained, holder)
         if entry.outcome is not None and entry.outcome != self.copies_died_outcome:
-            # A crashed worker had made it before, and may or may not have told its caller: all
-            # copies stay until the object goes.
+            # A worker stored the object before it crashed, and may have told its caller that
+            # location. All extents therefore stay until the entry is dropped.
             entry.copies.append(offset)
         else:
             entry.offset, entry.nbytes = offset, nbytes
-            self._resolve(identity, entry, outcome.stored(offset, nbytes))
+            self._resolve(object_id, entry, outcome.stored(offset, nbytes))
         if self.homes.of(holder) in entry.holders:
-            self.commands.append(StoredHere(identity, nbytes, holder))
-        self._settle(identity, entry)
+            self.commands.append(StoredHere(object_id, nbytes, holder))
+        self._settle(object_id, entry)
 
     def hold_for(
-        self, process: ProcessId, identity: ObjectId, held: list[ObjectId], holder: ProcessId = b""
+        self,
+        process: ProcessId,
+        object_id: ObjectId,
+        contained: list[ObjectId],
+        holder: ProcessId = b"",
     ) -> None:
-        """HOLD_FOR: a result on its way to its holder (its owner) by itself holds these."""
-        holder = holder or owner_of(identity)
-        entry = self._made(process, identity, held, holder)
-        if self.homes.of(identity) in entry.holders:
-            self.commands.append(StoredHere(identity, -1, holder))
-        self._settle(identity, entry)
+        """Handle ADD_NESTED_REFS: an inline result for ``holder`` contains these references."""
+        holder = holder or owner_of(object_id)
+        entry = self._made(process, object_id, contained, holder)
+        if self.homes.of(object_id) in entry.holders:
+            self.commands.append(StoredHere(object_id, -1, holder))
+        self._settle(object_id, entry)
 
     def _made(
-        self, maker: ProcessId, identity: ObjectId, contained: list[ObjectId], owner: ProcessId
+        self, producer: ProcessId, object_id: ObjectId, contained: list[ObjectId], owner: ProcessId
     ) -> Entry:
-        entry = self.entry(identity)
-        entry.known, entry.maker = True, maker
-        self.contain(identity, entry, contained)
-        home = self.homes.of(identity)
-        if self.is_foreign(identity) and self.homes.of(owner) != self.home:
-            if home not in entry.holders and home not in self.gone:
-                self.alive.add(home)  # Its link may be on its way to us still.
-                self.add(identity, entry, home, 1)
+        entry = self.entry(object_id)
+        entry.known, entry.maker = True, producer
+        self.contain(object_id, entry, contained)
+        owner_node = self.homes.of(object_id)
+        if self.is_foreign(object_id) and self.homes.of(owner) != self.home:
+            if owner_node not in entry.holders and owner_node not in self.gone:
+                self.alive.add(owner_node)  # Its link to this node may not be established yet.
+                self.add(object_id, entry, owner_node, 1)
         elif owner in self.alive:
             entry.registered = owner
             entry.pinned.add(owner)
         return entry
 
-    def _resolve(self, identity: ObjectId, entry: Entry, found: bytes) -> None:
-        entry.outcome = found
+    def _resolve(self, object_id: ObjectId, entry: Entry, result: bytes) -> None:
+        entry.outcome = result
         waiters, entry.waiters = entry.waiters, {}
         for process, purpose in sorted(waiters.items()):
-            self._awaited_by[process].discard(identity)
-            self._tell(process, identity, entry, purpose)
+            self._awaited_by[process].discard(object_id)
+            self._tell(process, object_id, entry, purpose)
 
-    def _tell(self, process: ProcessId, identity: ObjectId, entry: Entry, purpose: int) -> None:
-        """Tell who waits what is known, or see to it that the value comes here."""
+    def _tell(self, process: ProcessId, object_id: ObjectId, entry: Entry, purpose: int) -> None:
+        """Send a waiter the outcome, or start to make the value available on this node."""
         assert entry.outcome is not None
-        if entry.outcome is self.copies_died_outcome and not self.is_foreign(identity):
-            self.awaits(process, identity, entry, purpose)
-            if not self.homes.gathers(identity):
-                self.reconstruction.wanted(identity, entry)
+        if entry.outcome is self.copies_died_outcome and not self.is_foreign(object_id):
+            self.awaits(process, object_id, entry, purpose)
+            if not self.homes.gathers(object_id):
+                self.reconstruction.wanted(object_id, entry)
         elif process in self.nodes:
-            self._answer_node(process, identity, entry, purpose)
+            self._answer_node(process, object_id, entry, purpose)
         elif entry.offset >= 0:
             if process == self.home:
-                self.commands.append(Serve(identity, entry.offset, entry.nbytes))
+                self.commands.append(Serve(object_id, entry.offset, entry.nbytes))
                 return
             if process in entry.holders or process == entry.registered:
                 entry.pinned.add(process)
-            self.commands.append(Locate(process, identity, entry.outcome))
+            self.commands.append(Locate(process, object_id, entry.outcome))
         elif purpose == Purpose.PLACE and (entry.file is not None or entry.places):
-            self.commands.append(Locate(process, identity, outcome.ELSEWHERE_OUTCOME))
+            self.commands.append(Locate(process, object_id, outcome.ELSEWHERE_OUTCOME))
         elif entry.file is not None:
-            self.awaits(process, identity, entry, purpose)
+            self.awaits(process, object_id, entry, purpose)
             if not entry.restoring:
                 entry.restoring = True
-                self.commands.append(Restore(identity))
+                self.commands.append(Restore(object_id))
         elif process == self.home:
-            self.commands.append(Absent(identity))
+            self.commands.append(Absent(object_id))
         elif entry.places:
-            self.awaits(process, identity, entry, purpose)
-            self.pull(identity, entry)
+            self.awaits(process, object_id, entry, purpose)
+            self.pull(object_id, entry)
         else:
-            self.commands.append(Locate(process, identity, entry.outcome))
+            self.commands.append(Locate(process, object_id, entry.outcome))
 
-    def awaits(self, process: ProcessId, identity: ObjectId, entry: Entry, purpose: int) -> None:
-        """Have a process told when there is a value."""
+    def awaits(self, process: ProcessId, object_id: ObjectId, entry: Entry, purpose: int) -> None:
+        """Notify a process when the object has a value."""
         entry.awaits(process, purpose)
-        self._awaited_by.setdefault(process, set()).add(identity)
+        self._awaited_by.setdefault(process, set()).add(object_id)
 
-    def _refuse(self, identity: ObjectId, entry: Entry, found: bytes) -> None:
-        """Tell those who wait an error that is theirs alone: the next may have better luck."""
+    def _refuse(self, object_id: ObjectId, entry: Entry, result: bytes) -> None:
+        """Send an error to the current waiters without storing it: a later request may succeed."""
         waiters, entry.waiters = entry.waiters, {}
         for process in sorted(waiters):
-            self._awaited_by[process].discard(identity)
+            self._awaited_by[process].discard(object_id)
             if process == self.home:
-                self.commands.append(Absent(identity))
+                self.commands.append(Absent(object_id))
             elif process in self.nodes:
-                self.commands.append(Found(process, identity, found, -1, ()))
+                self.commands.append(Found(process, object_id, result, -1, ()))
             else:
-                self.commands.append(Locate(process, identity, found))
+                self.commands.append(Locate(process, object_id, result))
 
     # -- other nodes -----------------------------------------------------------------------------
 
     def node_joined(self, node: NodeId) -> None:
-        """Count what another node holds, and what it keeps for this one.
+        """Start counting the references of another node.
 
-        One that was lost with its connection may come back: then it has dropped all it kept for
-        us, and counts us anew.
+        A node may return after its link was lost. It has then dropped everything that it stored for
+        this node, and this node's references must be added there again.
         """
         self.nodes.add(node)
         self.alive.add(node)
@@ -300,51 +334,51 @@ class ObjectDirectory:
             self.gone.discard(node)
             self.homes.came_back(node)
 
-    def pull(self, identity: ObjectId, entry: Entry) -> None:
-        """Have a value brought here, as urgently as those who wait for it need it."""
+    def pull(self, object_id: ObjectId, entry: Entry) -> None:
+        """Pull a value with the priority of its most urgent waiter, or raise that priority."""
         purpose = min(entry.waiters.values(), default=Purpose.GET)
         if entry.pulling is None or purpose < entry.pulling:
             entry.pulling = purpose
-            self.commands.append(Pull(identity, entry.nbytes, tuple(entry.places), purpose))
+            self.commands.append(Pull(object_id, entry.nbytes, tuple(entry.places), purpose))
 
-    def _answer_node(self, node: NodeId, identity: ObjectId, entry: Entry, purpose: int) -> None:
-        """Name the nodes that have the value, or that were told so a moment ago.
+    def _answer_node(self, node: NodeId, object_id: ObjectId, entry: Entry, purpose: int) -> None:
+        """Reply to another node with the nodes that have the value or are pulling it.
 
-        Who pulls it is named to the next: of an object that many pull, each sends on what it has.
+        The requester becomes a source for later requesters, so pullers forward what they have.
         """
         assert entry.outcome is not None
         sources = entry.sources_for(node, self.home)
         if sources:
-            self.commands.append(Found(node, identity, None, entry.nbytes, sources))
+            self.commands.append(Found(node, object_id, None, entry.nbytes, sources))
             if purpose < Purpose.PLACE:
                 entry.places[node] = None
         elif entry.outcome == outcome.ELSEWHERE_OUTCOME and not entry.kept_at.get(node):
-            entry.outcome = self.copies_died_outcome  # Only who asks is said to have it.
-            self._tell(node, identity, entry, purpose)
-        elif entry.outcome == outcome.ELSEWHERE_OUTCOME:  # It has made it since it has asked.
-            self.commands.append(Found(node, identity, self.copies_died_outcome, -1, ()))
+            entry.outcome = self.copies_died_outcome  # The requester was the only known location.
+            self._tell(node, object_id, entry, purpose)
+        elif entry.outcome == outcome.ELSEWHERE_OUTCOME:  # It stored the value after it asked.
+            self.commands.append(Found(node, object_id, self.copies_died_outcome, -1, ()))
         else:
-            self.commands.append(Found(node, identity, entry.outcome, -1, ()))
+            self.commands.append(Found(node, object_id, entry.outcome, -1, ()))
 
     def found(
-        self, identity: ObjectId, found: bytes | None, nbytes: int, sources: list[NodeId]
+        self, object_id: ObjectId, result: bytes | None, nbytes: int, sources: list[NodeId]
     ) -> None:
-        """FOUND: the home's answer to LocateAt."""
-        entry = self.entries.get(identity)
+        """Handle LOCATE_REPLY from the owner node."""
+        entry = self.entries.get(object_id)
         if entry is None or entry.asked is None:
             return
         entry.asked = None
         if entry.outcome is not None:
-            return  # It was made here meanwhile.
-        if found is None:
+            return  # The object was produced here in the meantime.
+        if result is None:
             entry.nbytes, entry.places = nbytes, dict.fromkeys(sources)
-            found = outcome.ELSEWHERE_OUTCOME if sources else self.copies_died_outcome
-        self._resolve(identity, entry, found)
-        self._settle(identity, entry)
+            result = outcome.ELSEWHERE_OUTCOME if sources else self.copies_died_outcome
+        self._resolve(object_id, entry, result)
+        self._settle(object_id, entry)
 
-    def stored_at(self, node: NodeId, identity: ObjectId, nbytes: int, holder: ProcessId) -> None:
-        """STORED_AT: another node keeps an object of a process of ours, or what it contains."""
-        entry = self.entry(identity)
+    def stored_at(self, node: NodeId, object_id: ObjectId, nbytes: int, holder: ProcessId) -> None:
+        """Handle STORED_AT: another node has the primary copy, or holds the nested references."""
+        entry = self.entry(object_id)
         entry.known = True
         entry.kept_at.setdefault(node, False)
         if holder in self.alive:
@@ -354,339 +388,355 @@ class ObjectDirectory:
             entry.kept_at[node] = True
             entry.places[node] = None
             entry.unserved = 0
-            self._resolve(identity, entry, outcome.ELSEWHERE_OUTCOME)
+            self._resolve(object_id, entry, outcome.ELSEWHERE_OUTCOME)
         elif nbytes >= 0 and not entry.kept_at[node]:
-            # Of a second execution: its bytes may be others, and must not mix with the first's.
-            self._drop_place(identity, entry, node)
-        self._settle(identity, entry)
+            # A second execution may produce other bytes, which a pull must not mix with the
+            # first's.
+            self._drop_place(object_id, entry, node)
+        self._settle(object_id, entry)
 
-    def copy_gone(self, node: NodeId, identities: list[ObjectId]) -> None:
-        """COPY_GONE: the node dropped its copy of each of these, or did not get it."""
-        for identity in identities:
-            entry = self.entries.get(identity)
+    def copy_gone(self, node: NodeId, object_ids: list[ObjectId]) -> None:
+        """Handle COPY_DROPPED: a node has evicted these objects or failed to pull them."""
+        for object_id in object_ids:
+            entry = self.entries.get(object_id)
             if entry is not None and not entry.kept_at.get(node):
                 entry.unserved += 1
-                is_sure = any(map(entry.kept_at.get, entry.places))
-                if entry.unserved >= _PULLS_MAX and not is_sure and not self.is_foreign(identity):
-                    # They may have parts of it, and wait for each other.
-                    is_over = self.reconstruction.can_make(identity)
-                    entry.places = {} if is_over else entry.places
-                self._drop_place(identity, entry, node)
+                has_primary = any(map(entry.kept_at.get, entry.places))
+                if (
+                    entry.unserved >= _PULLS_MAX
+                    and not has_primary
+                    and not self.is_foreign(object_id)
+                ):
+                    # The remaining nodes may all have partial copies and be waiting for each other.
+                    can_reconstruct = self.reconstruction.can_make(object_id)
+                    entry.places = {} if can_reconstruct else entry.places
+                self._drop_place(object_id, entry, node)
 
-    def _drop_place(self, identity: ObjectId, entry: Entry, node: NodeId) -> None:
+    def _drop_place(self, object_id: ObjectId, entry: Entry, node: NodeId) -> None:
         entry.places.pop(node, None)
-        if entry.is_lost and not self.is_foreign(identity):
-            self._resolve(identity, entry, self.copies_died_outcome)
+        if entry.is_lost and not self.is_foreign(object_id):
+            self._resolve(object_id, entry, self.copies_died_outcome)
 
-    def pulled(self, identity: ObjectId, offset: int, nbytes: int) -> None:
-        """A copy is here."""
-        entry = self.entries.get(identity)
+    def pulled(self, object_id: ObjectId, offset: int, nbytes: int) -> None:
+        """Record that a pull has completed."""
+        entry = self.entries.get(object_id)
         if entry is None or entry.pulling is None:
             self.commands.append(FreeExtent(offset))
             return
         entry.pulling = None
         entry.failures = 0
         entry.offset, entry.nbytes = offset, nbytes
-        if self.is_foreign(identity):
+        if self.is_foreign(object_id):
             entry.places.clear()
-        self.evacuation.arrived(identity, entry)
-        self._resolve(identity, entry, outcome.stored(offset, nbytes))
-        self._settle(identity, entry)
+        self.evacuation.arrived(object_id, entry)
+        self._resolve(object_id, entry, outcome.stored(offset, nbytes))
+        self._settle(object_id, entry)
 
-    def pull_failed(self, identity: ObjectId, found: bytes, *, no_room: bool) -> None:
-        """A pull came to nothing: for want of memory here, or of a node that could send it."""
-        entry = self.entries.get(identity)
+    def pull_failed(self, object_id: ObjectId, result: bytes, *, no_room: bool) -> None:
+        """Handle a pull that failed for lack of local memory or of a working source."""
+        entry = self.entries.get(object_id)
         if entry is None or entry.pulling is None:
             return
         entry.pulling = None
-        self.evacuation.dropped(identity)
+        self.evacuation.dropped(object_id)
         entry.failures = 0 if no_room else entry.failures + 1
-        again = 0 < entry.failures < _PULLS_MAX and bool(entry.waiters)
-        waits = False
-        if self.is_foreign(identity):
-            waits = self.homes.pull_failed(identity, entry, again=again, no_room=no_room)
+        retry = 0 < entry.failures < _PULLS_MAX and bool(entry.waiters)
+        keep_waiting = False
+        if self.is_foreign(object_id):
+            keep_waiting = self.homes.pull_failed(object_id, entry, again=retry, no_room=no_room)
         elif not no_room:
             entry.places = {node: None for node in entry.places if entry.kept_at.get(node)}
             if not entry.places or (
-                entry.waiters and not again and self.reconstruction.can_make(identity)
+                entry.waiters and not retry and self.reconstruction.can_make(object_id)
             ):
-                entry.places.clear()  # Who has it can't be reached: it may be made again.
-                self._resolve(identity, entry, self.copies_died_outcome)
-            elif again:
-                self.pull(identity, entry)
-        if not waits and entry.pulling is None:
+                entry.places.clear()  # The sources are unreachable, so the object counts as lost.
+                self._resolve(object_id, entry, self.copies_died_outcome)
+            elif retry:
+                self.pull(object_id, entry)
+        if not keep_waiting and entry.pulling is None:
             entry.failures = 0
-            if entry.outcome is not self.copies_died_outcome:  # Else they were told, or wait on.
-                self._refuse(identity, entry, found)
-        self._settle(identity, entry)
+            if entry.outcome is not self.copies_died_outcome:  # Otherwise _resolve() handled them.
+                self._refuse(object_id, entry, result)
+        self._settle(object_id, entry)
 
     def node_lost(self, node: NodeId) -> None:
-        """A node is gone: what only it had is lost. Its holds stay until bury()."""
+        """Mark the objects that only a lost node had as lost.
+
+        The node's references still count until process_died() is called for it.
+        """
         self.nodes.discard(node)
         self.gone.add(node)
         self.copies.node_lost(node)
-        for identity, entry in list(self.entries.items()):
+        for object_id, entry in list(self.entries.items()):
             entry.waiters.pop(node, None)
             entry.kept_at.pop(node, None)
             entry.places.pop(node, None)
-            if self.is_foreign(identity) and self.homes.of(identity) == node:
-                self.homes.lost(identity, entry)
+            if self.is_foreign(object_id) and self.homes.of(object_id) == node:
+                self.homes.lost(object_id, entry)
             elif entry.is_lost:
-                if self.is_foreign(identity):
-                    entry.outcome = None  # Who needs it asks its home again.
+                if self.is_foreign(object_id):
+                    entry.outcome = None  # The next request asks the owner node again.
                 else:
-                    self._resolve(identity, entry, self.copies_died_outcome)
-            self._settle(identity, entry)
+                    self._resolve(object_id, entry, self.copies_died_outcome)
+            self._settle(object_id, entry)
         self._awaited_by.pop(node, None)
         self.commands += left_behind(self.entries, node)
 
-    def is_copy(self, identity: ObjectId, entry: Entry) -> bool:
-        """Return whether an object in memory is kept by another node that is there."""
-        home = self.homes.of(identity)
-        if self.is_foreign(identity):
-            return home in self.nodes and home not in entry.holders
-        return any(kept and node in entry.places for node, kept in entry.kept_at.items())
+    def is_copy(self, object_id: ObjectId, entry: Entry) -> bool:
+        """Return whether the local value is a secondary copy of one on a connected node."""
+        owner_node = self.homes.of(object_id)
+        if self.is_foreign(object_id):
+            return owner_node in self.nodes and owner_node not in entry.holders
+        return any(has_value and node in entry.places for node, has_value in entry.kept_at.items())
 
-    def drop_copy(self, identity: ObjectId) -> bool:
-        """Free the extent of a copy that nobody has mapped; False where it must stay."""
-        entry = self.entries[identity]
-        if entry.pinned or entry.copies or entry.offset < 0 or not self.is_copy(identity, entry):
+    def drop_copy(self, object_id: ObjectId) -> bool:
+        """Evict an unpinned secondary copy. Return False if it must stay."""
+        entry = self.entries[object_id]
+        if entry.pinned or entry.copies or entry.offset < 0 or not self.is_copy(object_id, entry):
             return False
-        if identity in self.copies.other:
-            return False  # It is to be at two nodes.
+        if object_id in self.copies.other:
+            return False  # It is a required replica.
         self.commands.append(FreeExtent(entry.offset))
         entry.offset = -1
-        if self.is_foreign(identity):
+        if self.is_foreign(object_id):
             entry.outcome = None
-            self.commands.append(CopyGone(identity))
+            self.commands.append(CopyGone(object_id))
         else:
             entry.outcome = outcome.ELSEWHERE_OUTCOME
         return True
 
-    def serve(self, identity: ObjectId) -> None:
-        """The bulk thread asks for an object on behalf of another node: Serve or Absent."""
-        entry = self.entries.get(identity)
+    def serve(self, object_id: ObjectId) -> None:
+        """Answer the transfer thread, which wants to send an object, with Serve or Absent."""
+        entry = self.entries.get(object_id)
         if entry is None or (entry.offset < 0 and entry.file is None):
-            self.commands.append(Absent(identity))
+            self.commands.append(Absent(object_id))
         else:
-            self._tell(self.home, identity, entry, Purpose.GET)
+            self._tell(self.home, object_id, entry, Purpose.GET)
 
-    # -- what processes say, continued -----------------------------------------------------------
+    # -- more messages from processes ------------------------------------------------------------
 
-    def knows(self, identities: list[ObjectId]) -> bool:
-        """Return whether somebody has told of every one of these."""
+    def knows(self, object_ids: list[ObjectId]) -> bool:
+        """Return whether all of these objects have been announced or are foreign."""
         return all(
-            self.is_foreign(identity)
-            or ((entry := self.entries.get(identity)) is not None and entry.known)
-            for identity in identities
+            self.is_foreign(object_id)
+            or ((entry := self.entries.get(object_id)) is not None and entry.known)
+            for object_id in object_ids
         )
 
-    def hold(self, process: ProcessId, identities: list[ObjectId]) -> None:
-        """HOLD: the process has a reference to each of these."""
-        for identity in identities:
-            self.add(identity, self.entry(identity), process, 1)
+    def hold(self, process: ProcessId, object_ids: list[ObjectId]) -> None:
+        """Handle ADD_REF: add one reference of a process to each object."""
+        for object_id in object_ids:
+            self.add(object_id, self.entry(object_id), process, 1)
 
-    def transfer(self, giver: ProcessId, receiver: ProcessId, identities: list[ObjectId]) -> None:
-        """TRANSFER: the giver, a holder of each of these, takes a hold for the receiver."""
-        for identity in identities:
-            entry = self.entries.get(identity)
-            if entry is None or not (giver in entry.holders or giver == entry.registered):
-                continue  # It claims what it does not have.
-            self.add(identity, entry, receiver, 1)
+    def transfer(self, sender: ProcessId, receiver: ProcessId, object_ids: list[ObjectId]) -> None:
+        """Handle TRANSFER_REFS: a holder adds a reference to each object for the receiver."""
+        for object_id in object_ids:
+            entry = self.entries.get(object_id)
+            if entry is None or not (sender in entry.holders or sender == entry.registered):
+                continue  # The sender does not hold this object.
+            self.add(object_id, entry, receiver, 1)
             if entry.offset >= 0 and receiver in entry.holders:
                 entry.pinned.add(receiver)
-            self._settle(identity, entry)
+            self._settle(object_id, entry)
 
     def hold_certain(
-        self, process: ProcessId, identities: list[ObjectId]
+        self, process: ProcessId, object_ids: list[ObjectId]
     ) -> list[tuple[ObjectId, bytes | None]]:
-        """HOLD as a request: where each lies now, pinned; None: it is gone or not in memory."""
-        answers: list[tuple[ObjectId, bytes | None]] = []
-        for identity in identities:
-            entry = self.entries.get(identity)
-            if entry is None and self.is_foreign(identity):
-                entry = self.entry(identity)
+        """Handle ADD_REF as a request: return each outcome, and pin the values in memory.
+
+        The outcome is None if the object does not exist, and REMOTE_OUTCOME if it must be located.
+        """
+        replies: list[tuple[ObjectId, bytes | None]] = []
+        for object_id in object_ids:
+            entry = self.entries.get(object_id)
+            if entry is None and self.is_foreign(object_id):
+                entry = self.entry(object_id)
             if entry is None or not entry.known:
-                answers.append((identity, None))
+                replies.append((object_id, None))
                 continue
-            self.add(identity, entry, process, 1)
+            self.add(object_id, entry, process, 1)
             if entry.outcome in (None, self.copies_died_outcome) or entry.is_away:
-                answers.append((identity, outcome.ELSEWHERE_OUTCOME))
+                replies.append((object_id, outcome.ELSEWHERE_OUTCOME))
                 continue
             if entry.offset >= 0:
                 entry.pinned.add(process)
-            answers.append((identity, entry.outcome))
-        return answers
+            replies.append((object_id, entry.outcome))
+        return replies
 
     def release(
         self, process: ProcessId, deltas: list[tuple[ObjectId, int]], results: list[ObjectId]
     ) -> None:
-        """RELEASE: the process gives up units of each, and what was made for it."""
-        for identity, units in deltas:
-            entry = self.entries.get(identity)
+        """Handle REMOVE_REF: release references, and results that were stored for the process."""
+        for object_id, count in deltas:
+            entry = self.entries.get(object_id)
             if entry is None:
                 continue
-            self.add(identity, entry, process, -units)
+            self.add(object_id, entry, process, -count)
             has_copy = process in entry.places and not entry.kept_at.get(process)
             if has_copy and process not in entry.holders:
-                self._drop_place(identity, entry, process)
-            self._settle(identity, entry)
-        for identity in results:
-            entry = self.entries.get(identity)
+                self._drop_place(object_id, entry, process)
+            self._settle(object_id, entry)
+        for object_id in results:
+            entry = self.entries.get(object_id)
             if entry is not None and entry.registered == process:
                 entry.registered = None
                 if process not in entry.holders:
                     entry.pinned.discard(process)
-                self._settle(identity, entry)
+                self._settle(object_id, entry)
 
     def locate(
-        self, process: ProcessId, identities: list[ObjectId], purpose: int = Purpose.GET
+        self, process: ProcessId, object_ids: list[ObjectId], purpose: int = Purpose.GET
     ) -> None:
-        """LOCATE: tell the process each outcome, when it is there; and where, for Purpose.PLACE."""
-        for identity in identities:
-            entry = self.entries.get(identity)
+        """Handle LOCATE: send each outcome to the process as soon as it is available."""
+        for object_id in object_ids:
+            entry = self.entries.get(object_id)
             if entry is None or not entry.known:
                 if process in self.nodes:
-                    self.commands.append(Found(process, identity, self.lost_outcome, -1, ()))
+                    self.commands.append(Found(process, object_id, self.lost_outcome, -1, ()))
                     continue
-                alive = owner_of(identity) in self.alive or self.is_foreign(identity)
-                found = self.lost_outcome if alive else self.owner_died_outcome
-                self.commands.append(Locate(process, identity, found))
+                alive = owner_of(object_id) in self.alive or self.is_foreign(object_id)
+                result = self.lost_outcome if alive else self.owner_died_outcome
+                self.commands.append(Locate(process, object_id, result))
             elif entry.outcome is None:
-                if self.is_foreign(identity):
-                    self.homes.ask(identity, entry, process, purpose)
-                elif owner_of(identity) in self.alive or self.homes.gathers(identity):
-                    self.awaits(process, identity, entry, purpose)
+                if self.is_foreign(object_id):
+                    self.homes.ask(object_id, entry, process, purpose)
+                elif owner_of(object_id) in self.alive or self.homes.gathers(object_id):
+                    self.awaits(process, object_id, entry, purpose)
                 elif process in self.nodes:
-                    found = self.owner_died_outcome
-                    self.commands.append(Found(process, identity, found, -1, ()))
+                    result = self.owner_died_outcome
+                    self.commands.append(Found(process, object_id, result, -1, ()))
                 else:
-                    self.commands.append(Locate(process, identity, self.owner_died_outcome))
+                    self.commands.append(Locate(process, object_id, self.owner_died_outcome))
             else:
-                self._tell(process, identity, entry, purpose)
+                self._tell(process, object_id, entry, purpose)
 
     def is_awaited_by(self, process: ProcessId) -> bool:
-        """Return whether a process waits for an object that it holds."""
+        """Return whether a process is waiting for an object that it holds."""
         held = self.held_by.get(process, ())
         return any(process in self.entries[each].waiters for each in held)
 
     def is_being_served(self, process: ProcessId) -> bool:
-        """Return whether a process waits for values, and all of them are on their way to memory."""
+        """Return whether a process waits only for values that are being restored or pulled."""
         awaited = [self.entries[each] for each in self._awaited_by.get(process, ())]
         return bool(awaited) and all(
             entry.restoring or entry.pulling is not None for entry in awaited
         )
 
     def process_died(self, process: ProcessId) -> None:
-        """Drop all that a dead process held; what it never published is lost."""
+        """Release a dead process's references, and fail its objects that have no value yet."""
         self.alive.discard(process)
-        for identity in sorted(self.held_by.pop(process, ())):
-            entry = self.entries.get(identity)
+        for object_id in sorted(self.held_by.pop(process, ())):
+            entry = self.entries.get(object_id)
             if entry is not None:
                 entry.holders.pop(process, None)
-                self.homes.tell(identity, entry)
-        for identity, entry in list(self.entries.items()):
+                self.homes.tell(object_id, entry)
+        for object_id, entry in list(self.entries.items()):
             entry.pinned.discard(process)
             entry.waiters.pop(process, None)
             if entry.registered == process:
                 entry.registered = None
-            is_its_own = owner_of(identity) == process and not self.is_foreign(identity)
-            if is_its_own and entry.outcome is None and not entry.is_actor:
-                self._resolve(identity, entry, self.owner_died_outcome)
-            self._settle(identity, entry)
+            is_owned = owner_of(object_id) == process and not self.is_foreign(object_id)
+            if is_owned and entry.outcome is None and not entry.is_actor:
+                self._resolve(object_id, entry, self.owner_died_outcome)
+            self._settle(object_id, entry)
         self._awaited_by.pop(process, None)
         self.commands += left_behind(self.entries, process)
 
     # -- actors ----------------------------------------------------------------------------------
 
     def actor_created(self, process: ProcessId, actor: ObjectId) -> None:
-        """Count handles of an actor; its creator has the first."""
+        """Start counting the handles of an actor. Its creator has the first."""
         self.actors.add(actor)
         (entry := self.entry(actor)).counts_handles()
         self.add(actor, entry, process, 1)
-        self._settle(actor, entry)  # Its creator may have died before we came to this.
+        self._settle(actor, entry)  # The creator may already have died.
 
     def actor_inherited(self, actor: ObjectId) -> None:
-        """Count handles of an actor of a dead home, as others tell of them."""
+        """Start counting the handles of an actor that this node has taken over."""
         self.actors.add(actor)
         self.entry(actor).counts_handles()
 
     def actor_ended(self, actor: ObjectId) -> None:
-        """Who finds its name finds nobody."""
+        """Record that an actor is dead, so that a lookup by name no longer revives its entry."""
         self.actors.discard(actor)
 
     # -- spilling --------------------------------------------------------------------------------
 
     def stored(self) -> list[tuple[ObjectId, Entry]]:
-        """Return the objects that lie in memory: what only lineage needs first, then by age."""
-        here = [(identity, entry) for identity, entry in self.entries.items() if entry.offset >= 0]
+        """Return the objects in memory in eviction order: lineage-only first, then oldest first."""
+        here = [
+            (object_id, entry) for object_id, entry in self.entries.items() if entry.offset >= 0
+        ]
         return sorted(here, key=lambda row: row[1].holders.keys() != {LINEAGE})
 
-    def unpinned(self, process: ProcessId, identities: list[ObjectId]) -> None:
-        """UNPINNED: the process has forgotten where these lie."""
-        for identity in identities:
-            entry = self.entries.get(identity)
+    def unpinned(self, process: ProcessId, object_ids: list[ObjectId]) -> None:
+        """Handle UNPINNED: the process has forgotten the locations of these objects."""
+        for object_id in object_ids:
+            entry = self.entries.get(object_id)
             if entry is not None:
                 entry.pinned.discard(process)
 
-    def spilled(self, identity: ObjectId, file: Any) -> bool:
-        """A copy is on disk: free the extent. False: the object went or was pinned meanwhile."""
-        entry = self.entries.get(identity)
+    def spilled(self, object_id: ObjectId, file: Any) -> bool:
+        """Free a spilled object's extent. Return False if it was dropped or pinned meanwhile."""
+        entry = self.entries.get(object_id)
         if entry is None or entry.pinned or entry.offset < 0:
             return False
         if entry.copies:
-            return False  # Somebody may have been told of a copy: it stays where it is.
+            return False  # A process may have been told of a duplicate extent.
         entry.file = file
         self.commands.append(FreeExtent(entry.offset))
         entry.offset = -1
         entry.outcome = outcome.ELSEWHERE_OUTCOME
         return True
 
-    def restored(self, identity: ObjectId, offset: int) -> bool:
-        """The object is in memory again; False: nobody wants it any more."""
-        entry = self.entries.get(identity)
+    def restored(self, object_id: ObjectId, offset: int) -> bool:
+        """Record that an object is back in memory. Return False if it is no longer needed."""
+        entry = self.entries.get(object_id)
         if entry is None or not entry.restoring:
             return False
         entry.restoring = False
         entry.offset = offset
-        self.commands.append(DeleteSpilled(identity, entry.file))
+        self.commands.append(DeleteSpilled(object_id, entry.file))
         entry.file = None
-        self._resolve(identity, entry, outcome.stored(offset, entry.nbytes))
-        self._settle(identity, entry)  # Who waited may have let go of it meanwhile.
+        self._resolve(object_id, entry, outcome.stored(offset, entry.nbytes))
+        self._settle(object_id, entry)  # The waiters may have released it in the meantime.
         return True
 
-    def restore_failed(self, identity: ObjectId, found: bytes) -> None:
-        """The spilled copy can't be read, or memory can't be had: tell those who wait."""
-        entry = self.entries.get(identity)
+    def restore_failed(self, object_id: ObjectId, result: bytes) -> None:
+        """Fail the waiters of a spilled object that cannot be read or does not fit in memory."""
+        entry = self.entries.get(object_id)
         if entry is None:
             return
         entry.restoring = False
-        self._refuse(identity, entry, found)
-        self._settle(identity, entry)
+        self._refuse(object_id, entry, result)
+        self._settle(object_id, entry)
 
-    # -- for people and tests --------------------------------------------------------------------
+    # -- invariants ------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
-        for identity, entry in self.entries.items():
-            entry.check(identity.hex())
-            assert all(identity in self._awaited_by[each] for each in entry.waiters)
+        """Raise AssertionError if an invariant is violated."""
+        for object_id, entry in self.entries.items():
+            entry.check(object_id.hex())
+            assert all(object_id in self._awaited_by[each] for each in entry.waiters)
             assert entry.registered is None or entry.registered in self.alive
             for holder in entry.holders:
                 assert len(holder) == 16 or holder in self.alive
                 assert len(holder) == 8 or holder in self.entries
             for inner in entry.contained:
-                assert self.entries[inner].holders.get(identity), "a contained object is not held"
+                assert self.entries[inner].holders.get(object_id), "a contained object is not held"
             assert entry.pinned <= self.alive
             if entry.outcome not in (None, self.copies_died_outcome):
                 assert Purpose.PLACE not in entry.waiters.values()
             assert self.home not in entry.places
-            if not self.is_foreign(identity):  # A foreign one's home may reach whom we don't.
+            # The owner node may reach nodes that this one cannot.
+            if not self.is_foreign(object_id):
                 assert not entry.places.keys() & self.gone
-            home = self.homes.of(identity)
-            if self.is_foreign(identity) and home not in self.gone:
-                held = any(holder != home for holder in entry.holders)
-                assert entry.held_at_home == held, f"{identity.hex()} is counted wrong at home"
+            owner_node = self.homes.of(object_id)
+            if self.is_foreign(object_id) and owner_node not in self.gone:
+                held = any(holder != owner_node for holder in entry.holders)
+                assert entry.held_at_home == held, (
+                    f"the owner node's count of {object_id.hex()} is wrong"
+                )
         self.copies.check()
         offsets = [entry.offset for entry in self.entries.values() if entry.offset >= 0]
         offsets += [offset for entry in self.entries.values() for offset in entry.copies]

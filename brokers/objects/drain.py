@@ -1,9 +1,9 @@
-"""Objects of other nodes' processes, moved home from a node that is about to leave.
+"""Moves the primary copies on a draining node to their owner nodes.
 
-What    The node that leaves tells each home what it keeps for it, with the references inside
-        (kept_for()). The home takes those references over, brings the value here, and only then
-        gives up what is kept there: at no moment does nobody hold it (take_over(), arrived()).
-Never   moves what the leaving node's own processes own: that ends with them.
+The draining node sends each owner node the objects that it stores for it, with their nested
+references (EVACUATE). The owner node takes those references and pulls the value, and only then
+releases the primary copy, so the object is referenced at every moment. The objects that the
+draining node itself owns go to its successor instead (ownership_transfer.py).
 """
 
 from __future__ import annotations
@@ -15,64 +15,68 @@ from zray.protocol.ids import NodeId, ObjectId, node_of
 from .types import Command, Entry, ReleaseAt
 
 Row = tuple[ObjectId, list[ObjectId]]
-"""An object, and what its value contains."""
+"""An object and the references nested in its value."""
 
 
 class _Directory(Protocol):
-    """What moving objects uses of the directory that they are in."""
+    """The part of ObjectDirectory that this module uses."""
 
     entries: dict[ObjectId, Entry]
     commands: list[Command]
 
-    def is_foreign(self, identity: ObjectId) -> bool: ...
-    def contain(self, identity: ObjectId, entry: Entry, contained: list[ObjectId]) -> None: ...
-    def pull(self, identity: ObjectId, entry: Entry) -> None: ...
+    def is_foreign(self, object_id: ObjectId) -> bool: ...
+    def contain(self, object_id: ObjectId, entry: Entry, contained: list[ObjectId]) -> None: ...
+    def pull(self, object_id: ObjectId, entry: Entry) -> None: ...
 
 
 class Evacuation:
-    """Both sides of it, for one directory."""
+    """Both sides of the evacuation, for one directory."""
 
     def __init__(self, directory: _Directory) -> None:
         self._directory = directory
         self._leaving: dict[ObjectId, set[NodeId]] = {}
-        """Objects on their way here, and who keeps them until then."""
+        """The objects that are being pulled, with the draining nodes that store them until then."""
 
     def kept_for(self, nodes: set[NodeId]) -> dict[NodeId, list[Row]]:
-        """Return what is kept here for processes of other nodes that are there, by their nodes."""
+        """Return the objects that this node stores for these nodes, by owner node."""
         rows: dict[NodeId, list[Row]] = {}
-        for identity, entry in self._directory.entries.items():
-            home = node_of(identity)
-            if home in nodes and home in entry.holders and self._directory.is_foreign(identity):
-                rows.setdefault(home, []).append((identity, list(entry.contained)))
+        for object_id, entry in self._directory.entries.items():
+            owner_node = node_of(object_id)
+            if (
+                owner_node in nodes
+                and owner_node in entry.holders
+                and self._directory.is_foreign(object_id)
+            ):
+                rows.setdefault(owner_node, []).append((object_id, list(entry.contained)))
         return rows
 
     def take_over(self, node: NodeId, rows: list[Row]) -> None:
-        """TAKE_OVER: bring these home, then give up what the node keeps; again is no error."""
+        """Handle EVACUATE: pull the objects, then release the node's copies. Idempotent."""
         directory = self._directory
-        for identity, contained in rows:
-            entry = directory.entries.get(identity)
+        for object_id, contained in rows:
+            entry = directory.entries.get(object_id)
             if entry is None or node not in entry.kept_at:
-                continue  # We have given it up already.
-            # What an earlier execution made, here or elsewhere, may have held other references.
+                continue  # Already released.
+            # The value of an earlier execution may have contained other references.
             missing = [inner for inner in contained if inner not in entry.contained]
-            directory.contain(identity, entry, missing)
+            directory.contain(object_id, entry, missing)
             if not entry.kept_at[node] or entry.offset >= 0 or entry.file is not None:
-                self._give_up(identity, entry, node)
+                self._give_up(object_id, entry, node)
             else:
-                self._leaving.setdefault(identity, set()).add(node)
-                directory.pull(identity, entry)
+                self._leaving.setdefault(object_id, set()).add(node)
+                directory.pull(object_id, entry)
 
-    def arrived(self, identity: ObjectId, entry: Entry) -> None:
-        """An object is in this node's memory."""
-        for node in sorted(self._leaving.pop(identity, ())):
+    def arrived(self, object_id: ObjectId, entry: Entry) -> None:
+        """Release the draining nodes' copies of an object that is now in local memory."""
+        for node in sorted(self._leaving.pop(object_id, ())):
             if node in entry.kept_at:
-                self._give_up(identity, entry, node)
+                self._give_up(object_id, entry, node)
 
-    def dropped(self, identity: ObjectId) -> None:
-        """An object is gone, or could not be had."""
-        self._leaving.pop(identity, None)
+    def dropped(self, object_id: ObjectId) -> None:
+        """Forget an object that was dropped or could not be pulled."""
+        self._leaving.pop(object_id, None)
 
-    def _give_up(self, identity: ObjectId, entry: Entry, node: NodeId) -> None:
+    def _give_up(self, object_id: ObjectId, entry: Entry, node: NodeId) -> None:
         del entry.kept_at[node]
         entry.places.pop(node, None)
-        self._directory.commands.append(ReleaseAt(node, identity))
+        self._directory.commands.append(ReleaseAt(node, object_id))

@@ -1,7 +1,6 @@
-"""Which part of the node's file on disk is whose, for objects that memory has no room for.
+"""Allocates extents in the fallback file, for objects that do not fit into shared memory.
 
-What    First fit among few and large extents: the file stays as short as it can.
-Never   touches the file, or says when one is to be used.
+The extents are few and large, so first fit is fast enough, and it keeps the file short.
 """
 
 from __future__ import annotations
@@ -12,15 +11,15 @@ from .allocator import Extent
 
 
 class DiskRoom:
-    """The extents on disk of one node."""
+    """The extents in the fallback file of one node."""
 
     def __init__(self, page_bytes: int) -> None:
         self._page_bytes = page_bytes
         self._taken: dict[int, int] = {}
-        """Offset -> bytes, in the order of the file."""
+        """The size of each extent by offset, in file order."""
 
     def allocate(self, nbytes: int) -> Extent:
-        """Hand out an extent. Nothing is behind it yet."""
+        """Allocate an extent, which has no disk space reserved yet."""
         size = -(-nbytes // self._page_bytes) * self._page_bytes
         begin = ON_DISK
         for offset, length in self._taken.items():
@@ -32,15 +31,15 @@ class DiskRoom:
         return Extent(begin, size, fresh=True)
 
     def length(self, offset: int) -> int:
-        """Return the length of an extent. Raises KeyError where there is none."""
+        """Return the length of the extent at an offset. Raise KeyError if there is none."""
         return self._taken[offset]
 
     def free(self, offset: int) -> None:
-        """Take an extent back. Raises KeyError where there is none."""
+        """Free the extent at an offset. Raise KeyError if there is none."""
         del self._taken[offset]
 
     def check(self) -> None:
-        """Assert that no two extents meet."""
+        """Assert that no extents overlap."""
         end = ON_DISK
         for offset, nbytes in self._taken.items():
             assert offset >= end, f"the extent at {offset} begins before another one ends"

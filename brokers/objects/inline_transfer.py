@@ -1,12 +1,13 @@
-"""Values that go to another node with the answer where they are.
+"""Sends medium-sized values over the peer link, which saves the round trip of a pull.
 
-What    To ask where an object lies takes one message to its home and back, and to pull it another
-        two, each through the threads of both nodes. Of an object of middle size that costs more
-        than its bytes. So a home that has the value itself sends it with FOUND, and the node that
-        has asked keeps it instead of a pull. And a home whose object another node keeps, such as
-        the result of a call, asks that node for the value before it pulls.
-Never   holds up what nodes say to each other: of values a link has no more waiting than it sends
-        in some milliseconds. Waits for memory, or keeps a value beside it. The others are pulled.
+Locating an object takes a round trip to its owner node, and pulling it takes another, each through
+several threads on both nodes. For up to about 1 MiB, that latency exceeds the transfer time. An
+owner node that has the value therefore attaches it to LOCATE_REPLY. Likewise, an owner node asks
+the node with the primary copy for the value (VALUE) before it pulls.
+
+This is only an optimization. If the link is congested, the value is not in memory, or the receiver
+has no free extent, the object is pulled as usual. Values thus delay control messages by a few
+milliseconds at most.
 """
 
 from __future__ import annotations
@@ -27,18 +28,11 @@ from .store import Store
 from .types import Pull
 
 ALONG_BYTES = (1 << 20) + 4096
-"""One MiB of numbers, and what a value has around them."""
+"""The largest value that is sent inline: 1 MiB of data plus its serialization overhead."""
 
 
 class ValuesAlong:
-    """Those of one node.
-
-    Args:
-        node: this one.
-        members: the other nodes.
-        directory: of its objects.
-        store: their memory.
-    """
+    """The inline transfers of one node."""
 
     def __init__(
         self, node: NodeId, members: Members, *, directory: ObjectDirectory, store: Store
@@ -48,45 +42,44 @@ class ValuesAlong:
         self._directory = directory
         self._store = store
         self._come: tuple[ObjectId, Payload] | None = None
-        """The value that an answer had with it, while that is obeyed."""
+        """The value that arrived with the message that is being handled."""
         self._asked: dict[ObjectId, tuple[NodeId, Pull]] = {}
-        """Objects of ours that another node was asked for."""
+        """The pulls for which this node has sent a VALUE request, with the node that it asked."""
         self.counts = {"received_bytes": 0, "sent_bytes": 0}
 
-    # -- at the home -------------------------------------------------------------------------------
+    # -- sending with LOCATE_REPLY ---------------------------------------------------------------
 
     def to_send(self, node: NodeId, rows: list[Any]) -> tuple[Payload, ...]:
-        """Return the value of the first of these rows of a FOUND, or nothing; may change places."""
+        """Return the value to attach to a LOCATE_REPLY, if any, and move its row to the front."""
         member = self._members.get(node)
         if member is None or self._members.is_clogged(member.link):
             return ()
-        for place, (identity, found, nbytes, sources) in enumerate(rows):
-            entry = self._directory.entries.get(identity)
+        for index, (object_id, result, nbytes, sources) in enumerate(rows):
+            entry = self._directory.entries.get(object_id)
             if (
-                found is None
+                result is None
                 and nbytes <= ALONG_BYTES
                 and sources[0] == self._node
                 and entry is not None
-                and 0 <= entry.offset < ON_DISK  # Nobody else waits here for a disk.
-                and node in entry.places  # Else it has asked for the place alone.
+                and 0 <= entry.offset < ON_DISK  # Reading from disk would block the event loop.
+                and node in entry.places  # Otherwise it asked only for the location.
             ):
-                rows[0], rows[place] = rows[place], rows[0]
+                rows[0], rows[index] = rows[index], rows[0]
                 return self._copied(entry.offset, nbytes)
         return ()
 
     def _copied(self, offset: int, nbytes: int) -> tuple[Payload, ...]:
-        """Return a copy: the extent may be another object's before the link has sent it."""
+        """Copy a value, because its extent may be reused before the link has sent it."""
         self.counts["sent_bytes"] += nbytes
         return (self._store.segment.copied(offset, nbytes),)
 
-    # -- at a home whose object another node keeps -------------------------------------------------
+    # -- VALUE requests to the node with the primary copy ----------------------------------------
 
     def ask(self, pull: Pull, sources: Sequence[NodeId]) -> bool:
-        """Ask who keeps an object of ours for its value; False: it is to be pulled.
+        """Request the value of an owned object inline. Return False if it must be pulled.
 
         Args:
-            pull: what the directory wants.
-            sources: those of its nodes that may send.
+            sources: those of the pull's sources that are allowed to send values.
         """
         if pull.object in self._asked:
             return True
@@ -96,51 +89,50 @@ class ValuesAlong:
         self._members.send(sources[0], peer_messages.VALUE, pull.object)
         return True
 
-    def answered(self, node: NodeId, identity: ObjectId) -> Pull | None:
-        """Return what that node was asked for; None: it was cancelled, or nobody has asked."""
-        asked, pull = self._asked.get(identity, (b"", None))
-        if asked != node:
+    def answered(self, node: NodeId, object_id: ObjectId) -> Pull | None:
+        """Return the pull that this node's reply is for, or None if it is not pending."""
+        source, pull = self._asked.get(object_id, (b"", None))
+        if source != node:
             return None
-        del self._asked[identity]
+        del self._asked[object_id]
         return pull
 
-    def cancel(self, identity: ObjectId) -> bool:
-        """Forget a pull that nobody waits for; False: nobody was asked."""
-        return self._asked.pop(identity, None) is not None
+    def cancel(self, object_id: ObjectId) -> bool:
+        """Cancel a request. Return False if none was pending."""
+        return self._asked.pop(object_id, None) is not None
 
     def node_lost(self, node: NodeId) -> list[Pull]:
-        """Return what is to be pulled from others now."""
-        lost = [pull for asked, pull in self._asked.values() if asked == node]
+        """Return the pulls that waited for a lost node, and must now use other sources."""
+        lost = [pull for source, pull in self._asked.values() if source == node]
         for pull in lost:
             del self._asked[pull.object]
         return lost
 
-    def kept(self, node: NodeId, identity: ObjectId) -> tuple[Payload, ...]:
-        """Return the value that the home of an object asks for, or nothing: it is to pull it."""
-        member, entry = self._members.get(node), self._directory.entries.get(identity)
+    def kept(self, node: NodeId, object_id: ObjectId) -> tuple[Payload, ...]:
+        """Return the value that an owner node has requested, or nothing if it must pull."""
+        member, entry = self._members.get(node), self._directory.entries.get(object_id)
         if member is None or entry is None or self._members.is_clogged(member.link):
             return ()
         if not 0 <= entry.offset < ON_DISK or entry.nbytes > ALONG_BYTES:
             return ()
         return self._copied(entry.offset, entry.nbytes)
 
-    # -- where it was asked for --------------------------------------------------------------------
+    # -- receiving -------------------------------------------------------------------------------
 
-    def came(self, identity: ObjectId, value: Payload) -> None:
-        """FOUND has this value with it: take() may be asked for it until let_go()."""
-        self._come = identity, value
+    def came(self, object_id: ObjectId, value: Payload) -> None:
+        """Make a received value available to take(), until clear_received() is called."""
+        self._come = object_id, value
 
     def let_go(self) -> None:
-        """All that follows from the answer is done."""
         self._come = None
 
     def take(self, pull: Pull) -> bool:
-        """Keep the value that has come of an object; False: it has to be pulled."""
+        """Complete a pull with the received value. Return False if it must use the bulk port."""
         if self._come is None or self._come[0] != pull.object:
             return False
         entry = self._directory.entries.get(pull.object)
         if entry is None or entry.pulling is None:
-            return True  # A second one of those who wait was in more of a hurry than the first.
+            return True  # This command only raised the priority of a pull that has completed.
         extent = self._store.lease_now(self._node, pull.nbytes)
         if extent is None or not self._write(extent, pull.nbytes, self._come[1]):
             return False
@@ -150,14 +142,14 @@ class ValuesAlong:
         return True
 
     def _write(self, extent: Extent, nbytes: int, value: Payload) -> bool:
-        """Return whether the extent has the value now; else it is free again."""
+        """Write a value into an extent. On failure, free the extent and return False."""
         segment = self._store.segment
         try:
             if extent.fresh:
                 segment.commit(extent.offset, extent.nbytes)
-            is_whole = segment.fill(extent.offset, nbytes, value)
-        except errors.ObjectStoreFullError:  # The machine has no memory left.
-            is_whole = False
-        if not is_whole:
+            is_written = segment.fill(extent.offset, nbytes, value)
+        except errors.ObjectStoreFullError:  # The host has no memory left.
+            is_written = False
+        if not is_written:
             self._store.freed(self._node, [extent.offset])
-        return is_whole
+        return is_written

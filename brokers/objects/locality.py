@@ -1,8 +1,6 @@
-"""Where the inputs of a task are.
+"""Data locality: the sizes and locations of a task's inputs.
 
-What    inputs_at() asks the object directory how large a task's arguments are and which nodes have
-        them: the price of running it elsewhere is the time to fetch what is missing.
-Never   guesses: an object that nobody has told of yet counts for nothing.
+The scheduler uses them to estimate how long each node would need to fetch the missing inputs.
 """
 
 from __future__ import annotations
@@ -15,23 +13,20 @@ from ..resources.node_selection import Locality
 from .directory import ObjectDirectory
 
 
-def inputs_at(objects: ObjectDirectory, inputs: Iterable[ObjectId], own: NodeId) -> Locality:
-    """Return how many bytes of these objects there are, and how many of them each node has.
+def inputs_at(objects: ObjectDirectory, inputs: Iterable[ObjectId], local_node: NodeId) -> Locality:
+    """Return the total size of these objects, and how many of those bytes each node has.
 
-    Args:
-        objects: this node's directory.
-        inputs: ids; one that is named twice is fetched once.
-        own: this node's id.
+    An object that is listed twice counts once. An object of unknown size does not count.
     """
-    total, at = 0, dict[bytes, int]()
-    for identity in dict.fromkeys(inputs):
-        entry = objects.entries.get(identity)
+    total, by_node = 0, dict[bytes, int]()
+    for object_id in dict.fromkeys(inputs):
+        entry = objects.entries.get(object_id)
         if entry is None or entry.nbytes <= 0:
             continue
         total += entry.nbytes
         nodes = set(entry.places)
         if entry.offset >= 0 or entry.file is not None:
-            nodes.add(own)
+            nodes.add(local_node)
         for node in nodes:
-            at[node] = at.get(node, 0) + entry.nbytes
-    return Locality(total, at)
+            by_node[node] = by_node.get(node, 0) + entry.nbytes
+    return Locality(total, by_node)

@@ -1,9 +1,9 @@
-"""What workers have made for others, and may have died before they could say so.
+"""Finds the results that a dead worker stored but may not have reported to their owners.
 
-What    A worker tells its node of a result first, and then the caller. Where it dies in between, a
-        caller that has the outcome of another execution would never give this one up. So each
-        owner is told what a dead worker has made for it, and gives up what it has no word of.
-Never   gives anything up itself: the worker's word may be on its way.
+A worker registers a result with its node first, and then reports it to the caller. If the worker
+dies in between, the caller may use the result of a retry and never release the first one. The node
+therefore sends each owner the list of those results, and the owner releases the ones that it never
+received. The node cannot release them itself, because the worker's report may still be in flight.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ from zray.protocol.ids import NodeId, ObjectId, ProcessId, node_of, owner_of
 from .types import Entry, LeftBehind
 
 
-def left_behind(entries: Mapping[ObjectId, Entry], maker: ProcessId | NodeId) -> list[LeftBehind]:
-    """Return what to tell the owners of all that a dead process, or a lost node, has made."""
+def left_behind(
+    entries: Mapping[ObjectId, Entry], producer: ProcessId | NodeId
+) -> list[LeftBehind]:
+    """Return the notifications for the owners of the results of a dead process or lost node."""
     by_owner: dict[ProcessId, list[ObjectId]] = {}
-    for identity, entry in entries.items():
-        if entry.maker == maker:
+    for object_id, entry in entries.items():
+        if entry.maker == producer:
             entry.maker = None
-            if entry.registered is not None or node_of(identity) in entry.holders:
-                by_owner.setdefault(owner_of(identity), []).append(identity)
-    return [LeftBehind(owner, identities) for owner, identities in by_owner.items()]
+            if entry.registered is not None or node_of(object_id) in entry.holders:
+                by_owner.setdefault(owner_of(object_id), []).append(object_id)
+    return [LeftBehind(owner, object_ids) for owner, object_ids in by_owner.items()]

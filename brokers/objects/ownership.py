@@ -1,11 +1,13 @@
-"""Who keeps the books of an object: this node, another one, or the successor of a dead one.
+"""Tracks the owner node of each object, including failover after that node has died.
 
-What    The home of an object counts the nodes that hold it, and knows where its value is. Homes has
-        that told and asked. Of a home that is lost nobody knows at first whether it is dead: who
-        waits for its objects waits on. When it has a successor, every node says what it holds of
-        such objects and which values it has (hand_over()), and the successor has new books of that
-        (inherit(), told()). It frees nothing before all have spoken (open()).
-Never   decides who the successor is; makes a lost object again (reconstruction.py).
+An owner node counts the nodes that hold an object and knows the object's locations. This module
+keeps the owner nodes of foreign objects up to date, and asks them for locations.
+
+A lost owner node is undecided at first: it may reconnect, or it may get a successor, so requests
+for its objects keep waiting. In a failover, every node reports its references and copies of those
+objects to the successor (report_to_successor()). The successor rebuilds the entries from the
+reports (begin_failover(), on_report()). It frees nothing, and declares nothing lost, before
+finish_failover(). The GCS chooses the successor, and ownership_transfer.py exchanges the messages.
 """
 
 from __future__ import annotations
@@ -20,16 +22,16 @@ from zray.protocol.purposes import Purpose
 from .types import TAKEOVER, Command, CopyGone, Entry, HoldAt, Locate, LocateAt, ReleaseAt
 
 Row = tuple[ObjectId, bool, int, bytes | None]
-"""An object, whether a node holds it, the length of the value that it keeps for the home (-1: none)
-and a small outcome that it knows."""
+"""A row of FAILOVER_REPORT: (object, whether the node holds it, size of the value that it stores
+for the successor or -1, inline outcome or None)."""
 
 
 Entrusted = tuple[ObjectId, list[ObjectId], bytes | None]
-"""An object, what its value contains, and the value's outcome where it is small."""
+"""A row of REPLICATE: (object, nested references, inline outcome or None)."""
 
 
 class _Directory(Protocol):
-    """What this uses of the directory that the objects are in."""
+    """The part of ObjectDirectory that this module uses."""
 
     home: NodeId
     entries: dict[ObjectId, Entry]
@@ -41,22 +43,20 @@ class _Directory(Protocol):
     home_died_outcome: bytes
     copies_died_outcome: bytes
 
-    def entry(self, identity: ObjectId) -> Entry: ...
-    def add(self, identity: ObjectId, entry: Entry, holder: bytes, units: int) -> None: ...
-    def contain(self, identity: ObjectId, entry: Entry, contained: list[ObjectId]) -> None: ...
+    def entry(self, object_id: ObjectId) -> Entry: ...
+    def add(self, object_id: ObjectId, entry: Entry, holder: bytes, delta: int) -> None: ...
+    def contain(self, object_id: ObjectId, entry: Entry, contained: list[ObjectId]) -> None: ...
     def awaits(
-        self, process: ProcessId, identity: ObjectId, entry: Entry, purpose: int
+        self, process: ProcessId, object_id: ObjectId, entry: Entry, purpose: int
     ) -> None: ...
-    def locate(self, process: ProcessId, identities: list[ObjectId], purpose: int) -> None: ...
+    def locate(self, process: ProcessId, object_ids: list[ObjectId], purpose: int) -> None: ...
 
 
 class Homes:
-    """The homes of the objects of one directory.
+    """The owner nodes of the objects in one directory.
 
     Args:
-        directory: their directory.
-        resolve: gives an object an outcome, for good.
-        settle: drops it where nobody holds it.
+        resolve: sets an object's outcome and notifies its waiters.
     """
 
     def __init__(
@@ -69,321 +69,337 @@ class Homes:
         self._directory = directory
         self._resolve, self._settle = resolve, settle
         self.successors: dict[NodeId, NodeId] = {}
-        """Of dead homes, those that have begun new books; this node among them."""
+        """The successor of each dead node whose failover has begun, which may be this node."""
         self.undecided: set[NodeId] = set()
-        """Lost homes that may come back, or have a successor soon."""
+        """The lost nodes that may still reconnect or get a successor."""
         self._silent: dict[NodeId, set[NodeId]] = {}
-        """Dead homes whose books this node gathers, and who has not said yet what it has."""
+        """For each dead node that this node is taking over, the nodes that have yet to report."""
 
-    def of(self, identity: ObjectId) -> NodeId:
-        """Return the node that keeps the books of an object; a dead one where nobody does."""
-        home = node_of(identity)
-        return self.successors.get(home, home)
+    def of(self, object_id: ObjectId) -> NodeId:
+        """Return the current owner node of an object, which may be dead without a successor."""
+        owner_node = node_of(object_id)
+        return self.successors.get(owner_node, owner_node)
 
-    def is_foreign(self, identity: ObjectId) -> bool:
-        """Return whether another node keeps its books."""
-        home, own = node_of(identity), self._directory.home
-        return bool(own) and home != own and self.successors.get(home) != own
+    def is_foreign(self, object_id: ObjectId) -> bool:
+        """Return whether another node is the object's owner node."""
+        owner_node, local_node = node_of(object_id), self._directory.home
+        return (
+            bool(local_node)
+            and owner_node != local_node
+            and self.successors.get(owner_node) != local_node
+        )
 
-    def is_inherited(self, identity: ObjectId) -> bool:
-        """Return whether this node has its books from a dead one."""
-        successor = self.successors.get(node_of(identity))
+    def is_inherited(self, object_id: ObjectId) -> bool:
+        """Return whether this node has taken the object over from a dead node."""
+        successor = self.successors.get(node_of(object_id))
         return successor is not None and successor == self._directory.home
 
-    def gathers(self, identity: ObjectId) -> bool:
-        """Return whether some node may still say that it has the value."""
-        return node_of(identity) in self._silent
+    def gathers(self, object_id: ObjectId) -> bool:
+        """Return whether a failover report may still bring a copy of the object."""
+        return node_of(object_id) in self._silent
 
-    # -- what a home is told and asked -------------------------------------------------------------
+    # -- messages to owner nodes -----------------------------------------------------------------
 
-    def tell(self, identity: ObjectId, entry: Entry) -> None:
-        """Have the home of a foreign object count this node while anybody but itself holds it.
+    def tell(self, object_id: ObjectId, entry: Entry) -> None:
+        """Keep one reference at a foreign object's owner node while this node has holders.
 
-        What is kept here for the home alone is no hold of ours: both would wait for each other.
+        The owner node's own reference to a primary copy does not count. It would form a cycle.
         """
-        if not self.is_foreign(identity):
+        if not self.is_foreign(object_id):
             return
-        home, directory = self.of(identity), self._directory
-        held = home not in directory.gone and any(holder != home for holder in entry.holders)
+        owner_node, directory = self.of(object_id), self._directory
+        held = owner_node not in directory.gone and any(
+            holder != owner_node for holder in entry.holders
+        )
         if held != entry.held_at_home:
             entry.held_at_home = held
-            if home not in directory.gone:
-                directory.commands.append(HoldAt(identity) if held else ReleaseAt(home, identity))
+            if owner_node not in directory.gone:
+                directory.commands.append(
+                    HoldAt(object_id) if held else ReleaseAt(owner_node, object_id)
+                )
 
-    def ask(self, identity: ObjectId, entry: Entry, process: ProcessId, purpose: int) -> None:
-        """A process of ours waits for a foreign object whose value nobody here knows."""
-        directory, home = self._directory, self.of(identity)
-        if home in directory.gone and home not in self.undecided:
-            directory.commands.append(Locate(process, identity, directory.home_died_outcome))
+    def ask(self, object_id: ObjectId, entry: Entry, process: ProcessId, purpose: int) -> None:
+        """Ask the owner node for a foreign object that a local process is waiting for."""
+        directory, owner_node = self._directory, self.of(object_id)
+        if owner_node in directory.gone and owner_node not in self.undecided:
+            directory.commands.append(Locate(process, object_id, directory.home_died_outcome))
             return
-        directory.awaits(process, identity, entry, purpose)
-        if home in directory.gone:
+        directory.awaits(process, object_id, entry, purpose)
+        if owner_node in directory.gone:
             return
-        # Who has asked for the place alone is not named to others: now it will have the value.
+        # A PLACE request does not register this node as a location, so an upgrade asks again.
         if entry.asked is None or purpose < Purpose.PLACE == entry.asked:
             entry.asked = purpose
-            directory.commands.append(LocateAt(identity, purpose))
+            directory.commands.append(LocateAt(object_id, purpose))
 
-    def _ask_again(self, identity: ObjectId, entry: Entry) -> None:
+    def _ask_again(self, object_id: ObjectId, entry: Entry) -> None:
         if entry.waiters and entry.outcome is None and entry.asked is None:
             entry.asked = min(entry.waiters.values())
-            self._directory.commands.append(LocateAt(identity, entry.asked))
+            self._directory.commands.append(LocateAt(object_id, entry.asked))
 
-    def pull_failed(self, identity: ObjectId, entry: Entry, *, again: bool, no_room: bool) -> bool:
-        """The home may know of other nodes that have it by now; returns whether to wait on."""
-        home, directory = self.of(identity), self._directory
-        if home in directory.gone:
+    def pull_failed(self, object_id: ObjectId, entry: Entry, *, again: bool, no_room: bool) -> bool:
+        """Handle a failed pull of a foreign object, and return whether its waiters keep waiting.
+
+        A retry asks the owner node again, because that node may know of new copies.
+        """
+        owner_node, directory = self.of(object_id), self._directory
+        if owner_node in directory.gone:
             if no_room:
                 return False
-            if home in self.undecided:
+            if owner_node in self.undecided:
                 _forget_value(entry)
                 return True
-            self._resolve(identity, entry, directory.home_died_outcome)
+            self._resolve(object_id, entry, directory.home_died_outcome)
             return False
-        directory.commands.append(CopyGone(identity))
+        directory.commands.append(CopyGone(object_id))
         if not no_room:
             _forget_value(entry)
             if again:
-                self._ask_again(identity, entry)
+                self._ask_again(object_id, entry)
         return entry.asked is not None
 
-    # -- homes that come and go --------------------------------------------------------------------
+    # -- lost owner nodes ------------------------------------------------------------------------
 
-    def _at(self, home: NodeId) -> list[tuple[ObjectId, Entry]]:
+    def _at(self, node: NodeId) -> list[tuple[ObjectId, Entry]]:
         entries = self._directory.entries.items()
-        return [(identity, entry) for identity, entry in entries if self.of(identity) == home]
+        return [(object_id, entry) for object_id, entry in entries if self.of(object_id) == node]
 
     def came_back(self, node: NodeId) -> None:
-        """A home that was lost with its connection is there: it has to count us anew."""
+        """Restore this node's references and requests at an owner node that has reconnected."""
         self.undecided.discard(node)
-        for identity, entry in self._at(node):
+        for object_id, entry in self._at(node):
             if entry.outcome == self._directory.home_died_outcome:
                 entry.outcome = None
-            self.tell(identity, entry)
-            self._ask_again(identity, entry)
+            self.tell(object_id, entry)
+            self._ask_again(object_id, entry)
 
-    def lost(self, identity: ObjectId, entry: Entry) -> None:
-        """The home of an object is gone, for a moment or for ever."""
+    def lost(self, object_id: ObjectId, entry: Entry) -> None:
+        """Handle the temporary or permanent loss of an object's owner node."""
         entry.held_at_home, entry.asked = False, None
         if entry.pulling is None and (entry.outcome is None or entry.is_elsewhere):
-            if self.of(identity) in self.undecided:
+            if self.of(object_id) in self.undecided:
                 _forget_value(entry)
             else:
-                self._resolve(identity, entry, self._directory.home_died_outcome)
+                self._resolve(object_id, entry, self._directory.home_died_outcome)
 
-    def give_up(self, home: NodeId) -> None:
-        """A lost home has no successor, and does not come back."""
-        self.undecided.discard(home)
-        self.stays(home)
-        for identity, entry in self._at(home):
+    def give_up(self, node: NodeId) -> None:
+        """Fail the objects of a lost node that has no successor and will not reconnect."""
+        self.undecided.discard(node)
+        self.stays(node)
+        for object_id, entry in self._at(node):
             if entry.outcome is None and entry.pulling is None:
-                self._resolve(identity, entry, self._directory.home_died_outcome)
-            self._settle(identity, entry)
+                self._resolve(object_id, entry, self._directory.home_died_outcome)
+            self._settle(object_id, entry)
 
-    # -- to the successor of another node ----------------------------------------------------------
+    # -- failover to another node ----------------------------------------------------------------
 
-    def hand_over(self, homes: Collection[NodeId], successor: NodeId, *, values: bool) -> list[Row]:
-        """Return what is here of objects of dead homes, for the node that has their books now.
+    def hand_over(
+        self, dead_nodes: Collection[NodeId], successor: NodeId, *, values: bool
+    ) -> list[Row]:
+        """Switch the objects of dead nodes to their successor, and return the report for it.
 
         Args:
-            homes: the dead.
-            successor: it has said that it begins new books of them.
-            values: keep those that are here for it; else they are this node's alone.
+            values: whether to offer local copies to the successor and keep them for it.
         """
         rows: list[Row] = []
-        of_dead = self._of_dead(homes, successor)
-        for identity, entry in of_dead:
-            self._let_go(identity, entry)
-            found, nbytes = None, -1
+        entries = self._of_dead(dead_nodes, successor)
+        for object_id, entry in entries:
+            self._let_go(object_id, entry)
+            result, nbytes = None, -1
             if entry.offset >= 0 or entry.file is not None:
                 nbytes = entry.nbytes if values else -1
             elif entry.pulling is None and _is_small(entry.outcome) and values:
-                found = entry.outcome
+                result = entry.outcome
             was_held = entry.held_at_home
             entry.held_at_home = any(holder != successor for holder in entry.holders)
             if nbytes >= 0:
-                self._directory.add(identity, entry, successor, 1)
-            is_news = entry.held_at_home and not was_held
-            if is_news or nbytes >= 0 or found is not None:
-                rows.append((identity, is_news, nbytes, found))
-            self._ask_again(identity, entry)
-        for identity, entry in of_dead:  # Now: the end of one may be that of what it contains.
-            self._settle(identity, entry)
+                self._directory.add(object_id, entry, successor, 1)
+            is_new_ref = entry.held_at_home and not was_held
+            if is_new_ref or nbytes >= 0 or result is not None:
+                rows.append((object_id, is_new_ref, nbytes, result))
+            self._ask_again(object_id, entry)
+        for object_id, entry in entries:  # Last: dropping an entry can drop nested ones.
+            self._settle(object_id, entry)
         return rows
 
     def _of_dead(
-        self, homes: Collection[NodeId], successor: NodeId
+        self, dead_nodes: Collection[NodeId], successor: NodeId
     ) -> list[tuple[ObjectId, Entry]]:
-        """Return the objects of dead homes; nothing is held for these now, or was said by them.
+        """Assign the objects of dead nodes to their successor, and return their entries.
 
-        What they hold of other homes' objects is another matter.
+        The previous owner node's references to them are dropped, and the locations that it supplied
+        are forgotten. Its references to the objects of other nodes are not affected.
         """
         directory = self._directory
-        here = [each for each in directory.entries.items() if node_of(each[0]) in homes]
-        former = {home: self.successors.get(home, home) for home in homes}
-        self.undecided.difference_update(homes, former.values())
-        self.successors.update(dict.fromkeys(homes, successor))
-        for identity, entry in here:
-            keeper = former[node_of(identity)]
-            if entry.holders.pop(keeper, None) is not None:
-                directory.held_by[keeper].discard(identity)
-            entry.held_at_home &= keeper == successor  # It is there again, and was told so.
+        entries = [each for each in directory.entries.items() if node_of(each[0]) in dead_nodes]
+        previous_owners = {
+            dead_node: self.successors.get(dead_node, dead_node) for dead_node in dead_nodes
+        }
+        self.undecided.difference_update(dead_nodes, previous_owners.values())
+        self.successors.update(dict.fromkeys(dead_nodes, successor))
+        for object_id, entry in entries:
+            previous_owner = previous_owners[node_of(object_id)]
+            if entry.holders.pop(previous_owner, None) is not None:
+                directory.held_by[previous_owner].discard(object_id)
+            entry.held_at_home &= previous_owner == successor  # A repeated report keeps it.
             entry.asked = None
             died = directory.home_died_outcome, directory.copies_died_outcome
             is_unknown = entry.outcome in died or entry.is_elsewhere
             if entry.pulling is None and is_unknown:
                 _forget_value(entry)
-        return here
+        return entries
 
-    # -- as a successor ----------------------------------------------------------------------------
+    # -- failover to this node -------------------------------------------------------------------
 
-    def inherit(self, homes: Collection[NodeId], others: Collection[NodeId]) -> None:
-        """Begin new books of what had its home at dead nodes.
+    def inherit(self, dead_nodes: Collection[NodeId], others: Collection[NodeId]) -> None:
+        """Take over the objects of dead nodes, and keep them until finish_failover().
 
         Args:
-            homes: the dead.
-            others: who is to say what it has.
+            others: the nodes that must send a report.
         """
         directory = self._directory
-        for identity, entry in self._of_dead(homes, directory.home):
+        for object_id, entry in self._of_dead(dead_nodes, directory.home):
             entry.known = True
             if TAKEOVER not in entry.holders:
-                directory.add(identity, entry, TAKEOVER, 1)
-        for home in homes:
-            self._silent[home] = set(others)
+                directory.add(object_id, entry, TAKEOVER, 1)
+        for dead_node in dead_nodes:
+            self._silent[dead_node] = set(others)
 
     def told(self, node: NodeId, rows: Iterable[Row]) -> None:
-        """HOLDINGS: a node holds these, and has the values of some.
+        """Handle the rows of a FAILOVER_REPORT.
 
-        Of a value one copy counts: another one may be of a second execution, and its bytes others.
+        Only the first reported copy of a value is used. Another may come from a second execution
+        and have different bytes.
         """
         directory = self._directory
-        for identity, is_held, nbytes, found in rows:
-            entry = directory.entry(identity)
-            if self.gathers(identity) and TAKEOVER not in entry.holders:
-                directory.add(identity, entry, TAKEOVER, 1)
+        for object_id, is_held, nbytes, result in rows:
+            entry = directory.entry(object_id)
+            if self.gathers(object_id) and TAKEOVER not in entry.holders:
+                directory.add(object_id, entry, TAKEOVER, 1)
             if is_held:
-                directory.add(identity, entry, node, 1)
-            is_wanted = entry.outcome in (None, directory.copies_died_outcome)
-            if found is not None and is_wanted:
-                self.found(identity, found)
-            elif nbytes >= 0 and is_wanted and entry.pulling is None:
+                directory.add(object_id, entry, node, 1)
+            needs_value = entry.outcome in (None, directory.copies_died_outcome)
+            if result is not None and needs_value:
+                self.found(object_id, result)
+            elif nbytes >= 0 and needs_value and entry.pulling is None:
                 entry.nbytes, entry.kept_at[node], entry.places[node] = nbytes, True, None
-                self._resolve(identity, entry, outcome.ELSEWHERE_OUTCOME)
+                self._resolve(object_id, entry, outcome.ELSEWHERE_OUTCOME)
             elif nbytes >= 0:
-                directory.commands.append(ReleaseAt(node, identity))
-            self._settle(identity, entry)
+                directory.commands.append(ReleaseAt(node, object_id))
+            self._settle(object_id, entry)
 
-    def is_lost(self, identity: ObjectId) -> bool:
-        """Return whether nobody has said that it has the value of an object."""
-        entry = self._directory.entries.get(identity)
+    def is_lost(self, object_id: ObjectId) -> bool:
+        """Return whether no node has reported a copy of an object."""
+        entry = self._directory.entries.get(object_id)
         lost = None, self._directory.copies_died_outcome
         return entry is not None and entry.outcome in lost and entry.pulling is None
 
-    def found(self, identity: ObjectId, found: bytes) -> None:
-        """The small value of an object of a dead home is known."""
-        entry = self._directory.entries[identity]
-        if found[0] == outcome.HOLDING:
-            self._directory.contain(identity, entry, outcome.held(found)[0])
-        self._resolve(identity, entry, found)
+    def found(self, object_id: ObjectId, result: bytes) -> None:
+        """Set the recovered inline value of an object that this node has taken over."""
+        entry = self._directory.entries[object_id]
+        if result[0] == outcome.HOLDING:
+            self._directory.contain(object_id, entry, outcome.held(result)[0])
+        self._resolve(object_id, entry, result)
 
-    def said_all(self, node: NodeId, homes: Collection[NodeId]) -> None:
-        """A node has said all that it has of these homes, or is gone."""
-        for home in homes:
-            self._silent.get(home, set()).discard(node)
+    def said_all(self, node: NodeId, dead_nodes: Collection[NodeId]) -> None:
+        """Stop waiting for a node's report, because it is complete or the node is lost."""
+        for dead_node in dead_nodes:
+            self._silent.get(dead_node, set()).discard(node)
 
     @property
     def gathered(self) -> list[NodeId]:
-        """The dead homes of which everybody has spoken."""
-        return [home for home, silent in self._silent.items() if not silent]
+        """Return the dead nodes for which all reports have arrived."""
+        return [dead_node for dead_node, unreported in self._silent.items() if not unreported]
 
     @property
     def gathering(self) -> list[NodeId]:
-        """The dead homes whose books this node has begun and not opened."""
+        """Return the dead nodes whose failover to this node has begun but not finished."""
         return list(self._silent)
 
     @property
     def inherited(self) -> list[NodeId]:
-        """The dead homes whose books are here."""
-        own = self._directory.home
-        return [home for home, successor in self.successors.items() if successor == own]
+        """Return the dead nodes whose objects this node owns now."""
+        local_node = self._directory.home
+        return [
+            dead_node for dead_node, successor in self.successors.items() if successor == local_node
+        ]
 
-    def objects_of(self, homes: Collection[NodeId]) -> list[tuple[ObjectId, Entry]]:
-        """Return the objects of dead homes that are known here."""
-        return [row for row in self._directory.entries.items() if node_of(row[0]) in homes]
+    def objects_of(self, dead_nodes: Collection[NodeId]) -> list[tuple[ObjectId, Entry]]:
+        """Return the local entries of the objects that were created on these nodes."""
+        return [row for row in self._directory.entries.items() if node_of(row[0]) in dead_nodes]
 
-    def open(self, homes: Collection[NodeId]) -> None:
-        """What nobody has by now is lost, and what nobody holds is free."""
+    def open(self, dead_nodes: Collection[NodeId]) -> None:
+        """Mark the objects without a reported copy as lost, and drop the unreferenced ones."""
         directory = self._directory
-        for home in homes:
-            self._silent.pop(home, None)
+        for dead_node in dead_nodes:
+            self._silent.pop(dead_node, None)
         lost = directory.copies_died_outcome
-        for identity, entry in self.objects_of(homes):
+        for object_id, entry in self.objects_of(dead_nodes):
             is_lost = entry.outcome is None or entry.outcome is lost
             if is_lost and entry.pulling is None:
-                self._resolve(identity, entry, lost)
-            self._let_go(identity, entry)
-            self._settle(identity, entry)
+                self._resolve(object_id, entry, lost)
+            self._let_go(object_id, entry)
+            self._settle(object_id, entry)
 
-    def _let_go(self, identity: ObjectId, entry: Entry) -> None:
+    def _let_go(self, object_id: ObjectId, entry: Entry) -> None:
         if TAKEOVER in entry.holders:
-            self._directory.add(identity, entry, TAKEOVER, -1)
+            self._directory.add(object_id, entry, TAKEOVER, -1)
 
-    # -- a home that is about to leave -------------------------------------------------------------
+    # -- draining owner nodes --------------------------------------------------------------------
 
     def to_entrust(self) -> list[Entrusted]:
-        """Return the objects of this home that would be lost with it, and that others refer to."""
+        """Return the owned objects that other nodes reference and would lose with this node."""
         directory = self._directory
-        ahead = [
-            identity
-            for identity, entry in directory.entries.items()
-            if not (entry.is_actor or self.is_foreign(identity))
+        to_visit = [
+            object_id
+            for object_id, entry in directory.entries.items()
+            if not (entry.is_actor or self.is_foreign(object_id))
             and not directory.nodes.isdisjoint(entry.holders)
         ]
         rows: dict[ObjectId, Entrusted] = {}
-        while ahead:
-            identity = ahead.pop()
-            entry = directory.entries.get(identity)
-            if entry is None or entry.is_actor or identity in rows or self.is_foreign(identity):
+        while to_visit:
+            object_id = to_visit.pop()
+            entry = directory.entries.get(object_id)
+            if entry is None or entry.is_actor or object_id in rows or self.is_foreign(object_id):
                 continue
-            is_here = entry.offset >= 0 or entry.file is not None
+            is_local = entry.offset >= 0 or entry.file is not None
             is_lost = entry.outcome is None or entry.outcome == directory.copies_died_outcome
-            if is_here or not (is_lost or entry.is_elsewhere):
-                found = None if is_here else entry.outcome
-                rows[identity] = identity, list(entry.contained), found
-                ahead += entry.contained
+            if is_local or not (is_lost or entry.is_elsewhere):
+                result = None if is_local else entry.outcome
+                rows[object_id] = object_id, list(entry.contained), result
+                to_visit += entry.contained
         return list(rows.values())
 
     def entrusted(self, rows: Iterable[Entrusted]) -> list[ObjectId]:
-        """ENTRUST: keep objects whose home is about to leave; returns those that are here."""
+        """Handle REPLICATE from a draining node, and return the objects that are local already."""
         directory = self._directory
-        here: list[ObjectId] = []
-        for identity, contained, found in rows:
-            entry = directory.entry(identity)
+        local: list[ObjectId] = []
+        for object_id, contained, result in rows:
+            entry = directory.entry(object_id)
             if TAKEOVER not in entry.holders:
-                directory.add(identity, entry, TAKEOVER, 1)
+                directory.add(object_id, entry, TAKEOVER, 1)
             missing = [inner for inner in contained if inner not in entry.contained]
-            directory.contain(identity, entry, missing)
-            if found is not None and entry.outcome is None:
-                self._resolve(identity, entry, found)
+            directory.contain(object_id, entry, missing)
+            if result is not None and entry.outcome is None:
+                self._resolve(object_id, entry, result)
             if entry.offset >= 0 or entry.file is not None or _is_small(entry.outcome):
-                here.append(identity)
+                local.append(object_id)
             else:
-                directory.locate(TAKEOVER, [identity], Purpose.GET)
-        return here
+                directory.locate(TAKEOVER, [object_id], Purpose.GET)
+        return local
 
-    def stays(self, home: NodeId) -> None:
-        """A home does not leave after all, or nobody has its books: nothing is kept for it."""
-        for identity, entry in self._at(home):
-            self._let_go(identity, entry)
-            self._settle(identity, entry)
+    def stays(self, node: NodeId) -> None:
+        """Release the replicas for a node that is no longer draining or has no successor."""
+        for object_id, entry in self._at(node):
+            self._let_go(object_id, entry)
+            self._settle(object_id, entry)
 
 
 def _forget_value(entry: Entry) -> None:
-    """What a home has said of a value is true no more."""
+    """Forget the outcome and the locations that an owner node has supplied."""
     entry.outcome = None
     entry.places.clear()
 
 
-def _is_small(found: bytes | None) -> bool:
-    return found is not None and found[0] not in (outcome.STORED, outcome.ELSEWHERE)
+def _is_small(result: bytes | None) -> bool:
+    return result is not None and result[0] not in (outcome.STORED, outcome.ELSEWHERE)

@@ -1,11 +1,14 @@
-"""The objects of dead homes, between their successors and the other nodes.
+"""The failover protocol that transfers a dead node's objects to its successor.
 
-What    A successor says that it begins new books (INHERITS), each node answers with what it has of
-        such objects (HOLDINGS), and when all have spoken, or have had time enough, the successor
-        looks for what it can make again, and says that its books are open (INHERITED). Until then
-        what the dead node held of others' objects stays held.
-Never   decides who has which books (brokers/peers/membership.py), or what follows for an object
-        (ownership.py).
+1. The successor broadcasts FAILOVER_BEGIN.
+2. Each node waits until its own node table names the same successor, and then reports its
+   references and copies (FAILOVER_REPORT).
+3. After all reports or a timeout, the successor recovers what it can from the dead node's lineage
+   and broadcasts FAILOVER_DONE.
+
+Until step 3, the other nodes keep the dead node's references to their objects, because the
+successor may need them. A draining node replicates its objects to its successor in advance.
+ownership.py applies each step to the directory.
 """
 
 from __future__ import annotations
@@ -24,32 +27,27 @@ from .directory import ObjectDirectory
 from .ownership import Entrusted, Row
 
 SAID_S = 5.0
-"""A successor waits so long for what the others have to say."""
+"""The time that a successor waits for the reports."""
 DECIDED_S = 10.0
-"""Who waits for an object of a home that is lost waits so long for its successor, or its return."""
+"""The time that requests wait for a lost owner node to reconnect or to get a successor."""
 _ROWS_MAX = 500
 _BYTES_MAX = 1 << 20
 
 
 @define
 class _Lost:
-    """A home that is gone."""
+    """The failover state of a lost node."""
 
     since: float
     is_open: bool = False
-    """What it held of others is held by its successor now."""
+    """Whether its successor now holds the references that it had."""
 
 
 class Takeovers:
-    """See the module's docstring.
+    """One node's side of the failover protocol, as a successor or as a reporting node.
 
     Args:
-        members: the other nodes.
-        membership: who has the books of whom.
-        loop: of this node.
-        directory: of its objects.
-        perform: does what the directory has commanded.
-        role: of this node.
+        perform: performs the directory's pending commands.
     """
 
     def __init__(
@@ -69,104 +67,106 @@ class Takeovers:
         self._perform = perform
         self._role = role
         self.on_gathered: Callable[[list[NodeId]], None] = self.open
-        """Called when all have spoken of dead homes: it sees to it that open() is called."""
+        """Called after the reports for dead nodes. It must lead to a call of finish_failover()."""
         self.head: Callable[[], NodeId] = lambda: b""
-        """Set by the cluster: returns the node of the GCS, of which nobody says that it is dead."""
+        """Set by the cluster. Returns the GCS's node, which the GCS never declares dead."""
         self.successor: Callable[[], NodeId | None] = lambda: None
-        """Set by the cluster: returns who has this node's books when it is gone; None: nobody; b"":
-        that is not known yet, and until then nothing here is safe."""
+        """Set by the cluster. Returns this node's successor, None if it has none, or b"" if the
+        successor is not known yet, in which case no object counts as safe."""
         self._safe: set[ObjectId] = set()
-        """Objects of this node, which is leaving, that its successor has."""
+        """The objects of this draining node that its successor has acknowledged."""
         self._safe_at: NodeId = b""
         self._lost: dict[NodeId, _Lost] = {}
         self._begun: dict[NodeId, float] = {}
-        """Dead homes of which this node gathers what is said, and since when."""
+        """The start time of each failover for which this node is collecting reports."""
         self._offers: dict[NodeId, NodeId] = {}
-        """Who says that it has the books of a dead home, where our table does not say so yet."""
+        """The announced successor of each dead node, until the node table confirms it."""
 
-    # -- nodes that come and go --------------------------------------------------------------------
+    # -- membership changes ----------------------------------------------------------------------
 
     def node_joined(self, node: NodeId) -> None:
-        """A node is there, perhaps again: it is told whose books are here."""
+        """Tell a node that has joined or reconnected which dead nodes this one has taken over."""
         self._lost.pop(node, None)
         if self._homes.inherited:
             self._members.send(node, peer_messages.INHERITS, self._homes.inherited)
 
     def node_lost(self, node: NodeId) -> None:
-        """A node is gone; called before the directory hears of it."""
+        """Handle the loss of a node. Call this before the directory's node_lost()."""
         self._lost[node] = _Lost(self._loop.now)
         self._homes.said_all(node, self._homes.gathering)
         if self._membership.has_keeper(node, self.head()):
             self._homes.undecided.add(node)
 
     def holds(self, node: NodeId) -> bool:
-        """Return whether what a lost node held must stay: its successor may need it."""
+        """Return whether a lost node's references must stay because a successor may need them."""
         lost = self._lost.get(node)
         if lost is None or self._loop.now - lost.since >= DECIDED_S:
             return False
         return not lost.is_open and self._membership.has_keeper(node, self.head())
 
-    # -- at every node -----------------------------------------------------------------------------
+    # -- reporting to a successor ----------------------------------------------------------------
 
-    def offered(self, peer: NodeId, homes: list[NodeId]) -> None:
-        """INHERITS: a node begins new books of dead homes."""
-        self._offers.update(dict.fromkeys(homes, peer))
+    def offered(self, peer: NodeId, dead_nodes: list[NodeId]) -> None:
+        """Handle FAILOVER_BEGIN."""
+        self._offers.update(dict.fromkeys(dead_nodes, peer))
         self.look()
 
     def look(self) -> None:
-        """The table of nodes may have changed, or time has passed."""
+        """Apply timeouts and changes of the node table, and send the reports that are due."""
         now = self._loop.now
         self._lost = {
             node: lost
             for node, lost in self._lost.items()
             if now - lost.since < DECIDED_S or node in self._homes.undecided
         }
-        for home in sorted(self._homes.undecided):
-            lost = self._lost.get(home)
+        for lost_node in sorted(self._homes.undecided):
+            lost = self._lost.get(lost_node)
             is_late = lost is None or now - lost.since >= DECIDED_S
-            if is_late or not self._membership.has_keeper(home, self.head()):
-                self._homes.give_up(home)
-        agreed: dict[NodeId, list[NodeId]] = {}
-        for home, peer in list(self._offers.items()):
-            if self._membership.home_of(home) == peer and peer in self._members:
-                del self._offers[home]
-                agreed.setdefault(peer, []).append(home)
+            if is_late or not self._membership.has_keeper(lost_node, self.head()):
+                self._homes.give_up(lost_node)
+        confirmed: dict[NodeId, list[NodeId]] = {}
+        for lost_node, peer in list(self._offers.items()):
+            if self._membership.home_of(lost_node) == peer and peer in self._members:
+                del self._offers[lost_node]
+                confirmed.setdefault(peer, []).append(lost_node)
             elif peer not in self._members:
-                del self._offers[home]
-        for peer, homes in agreed.items():
-            self._tell(peer, homes)
+                del self._offers[lost_node]
+        for peer, dead_nodes in confirmed.items():
+            self._tell(peer, dead_nodes)
         self._gather()
         self._perform()
 
-    def _tell(self, successor: NodeId, homes: list[NodeId]) -> None:
-        self._perform()  # What was to be said to the dead is not for their successor.
+    def _tell(self, successor: NodeId, dead_nodes: list[NodeId]) -> None:
+        self._perform()  # Pending commands are for the dead node and must not go to its successor.
         is_node = self._role is Role.NODE
         part: list[Row] = []
         nbytes = 0
-        for row in self._homes.hand_over(homes, successor, values=is_node):
+        for row in self._homes.hand_over(dead_nodes, successor, values=is_node):
             part.append(row)
             _object_id, _is_held, _length, result = row
             nbytes += len(result or b"")
             if len(part) == _ROWS_MAX or nbytes > _BYTES_MAX:
-                self._say(successor, homes, part, is_last=False)
+                self._say(successor, dead_nodes, part, is_last=False)
                 part, nbytes = [], 0
-        self._say(successor, homes, part, is_last=True)
+        self._say(successor, dead_nodes, part, is_last=True)
 
-    def _say(self, node: NodeId, homes: list[NodeId], part: list[Row], *, is_last: bool) -> None:
+    def _say(
+        self, node: NodeId, dead_nodes: list[NodeId], part: list[Row], *, is_last: bool
+    ) -> None:
         rows = [list(row) for row in part]
-        self._members.send(node, peer_messages.HOLDINGS, homes, rows, is_last)
+        self._members.send(node, peer_messages.HOLDINGS, dead_nodes, rows, is_last)
 
-    def opened(self, peer: NodeId, homes: list[NodeId]) -> None:
-        """INHERITED: the successor holds what the dead had held."""
-        for home in homes:
-            if home in self._lost and self._membership.home_of(home) == peer:
-                self._lost[home].is_open = True
+    def opened(self, peer: NodeId, dead_nodes: list[NodeId]) -> None:
+        """Handle FAILOVER_DONE: the dead nodes' references may now be released."""
+        for dead_node in dead_nodes:
+            if dead_node in self._lost and self._membership.home_of(dead_node) == peer:
+                self._lost[dead_node].is_open = True
 
-    # -- a node that is about to leave -------------------------------------------------------------
+    # -- draining --------------------------------------------------------------------------------
 
     @property
     def at_risk(self) -> int:
-        """How many objects of this node others refer to, which its successor does not have yet."""
+        """Return the number of objects that other nodes need and the successor lacks."""
         successor = self.successor()
         if successor is None:
             return 0
@@ -174,7 +174,7 @@ class Takeovers:
         return sum(row[0] not in is_safe for row in self._homes.to_entrust())
 
     def move_out(self) -> None:
-        """Have the successor keep what would be lost; again for what it does not have yet."""
+        """Replicate the objects at risk to the successor. A repeated call resends the rest."""
         successor = self.successor() or b""
         if successor != self._safe_at:
             self._safe, self._safe_at = set(), successor
@@ -184,66 +184,67 @@ class Takeovers:
             self._members.send(successor, peer_messages.ENTRUST, part, True)
 
     def entrusted(self, peer: NodeId, rows: list[Entrusted]) -> None:
-        """ENTRUST: a node whose successor we are is leaving."""
-        here = self._homes.entrusted(rows)
+        """Handle REPLICATE from a draining node whose successor this node is."""
+        local = self._homes.entrusted(rows)
         self._perform()
-        if here:
-            self._members.send(peer, peer_messages.ENTRUSTED, here)
+        if local:
+            self._members.send(peer, peer_messages.ENTRUSTED, local)
 
     def kept(self, peer: NodeId, objects: list[ObjectId]) -> None:
-        """ENTRUSTED: our successor has these."""
+        """Handle REPLICATE_ACK from the successor."""
         if peer == self._safe_at:
             self._safe.update(objects)
 
-    # -- at a successor ----------------------------------------------------------------------------
+    # -- acting as the successor -----------------------------------------------------------------
 
     def inherit(self) -> None:
-        """The books of dead nodes are this node's now."""
-        own, homes = self._membership.own, self._homes
+        """Begin the failover of the dead nodes whose successor this node has become."""
+        local_node, ownership = self._membership.own, self._homes
         dead = [
-            home
-            for home in self._membership.successors
-            if self._membership.home_of(home) == own and homes.successors.get(home) != own
+            dead_node
+            for dead_node in self._membership.successors
+            if self._membership.home_of(dead_node) == local_node
+            and ownership.successors.get(dead_node) != local_node
         ]
         if not dead:
             return
         self._perform()
         living = {node for node, row in self._membership.living.items() if row.role is Role.NODE}
-        homes.inherit(dead, (living | self._members.keys()) - {own})
-        for home in dead:
-            self._begun[home] = self._loop.now
+        ownership.inherit(dead, (living | self._members.keys()) - {local_node})
+        for dead_node in dead:
+            self._begun[dead_node] = self._loop.now
         for member in list(self._members):
             self._members.send(member, peer_messages.INHERITS, dead)
         self.look()
 
-    def told(self, peer: NodeId, homes: list[NodeId], rows: list[Row], is_last: bool) -> None:
-        """HOLDINGS: a node has these of what was at home at dead nodes."""
+    def told(self, peer: NodeId, dead_nodes: list[NodeId], rows: list[Row], is_last: bool) -> None:
+        """Handle FAILOVER_REPORT."""
         self._homes.told(peer, rows)
         if not is_last:
             return
-        self._homes.said_all(peer, homes)
-        late = [home for home in homes if home not in self._homes.gathering]
+        self._homes.said_all(peer, dead_nodes)
+        late = [dead_node for dead_node in dead_nodes if dead_node not in self._homes.gathering]
         if late:
             self._members.send(peer, peer_messages.INHERITED, late)
         self._gather()
 
     def _gather(self) -> None:
         ready = [
-            home
-            for home, since in self._begun.items()
-            if self._loop.now - since >= SAID_S or home in self._homes.gathered
+            dead_node
+            for dead_node, since in self._begun.items()
+            if self._loop.now - since >= SAID_S or dead_node in self._homes.gathered
         ]
         if ready:
-            for home in ready:
-                del self._begun[home]
+            for dead_node in ready:
+                del self._begun[dead_node]
             self.on_gathered(ready)
 
-    def open(self, homes: list[NodeId]) -> None:
-        """What could be found again of these homes has been: who waits is answered."""
-        self._homes.open(homes)
+    def open(self, dead_nodes: list[NodeId]) -> None:
+        """Finish the failover of dead nodes, once everything recoverable has been recovered."""
+        self._homes.open(dead_nodes)
         self._perform()
-        for home in homes:
-            if home in self._lost:
-                self._lost[home].is_open = True
+        for dead_node in dead_nodes:
+            if dead_node in self._lost:
+                self._lost[dead_node].is_open = True
         for member in list(self._members):
-            self._members.send(member, peer_messages.INHERITED, homes)
+            self._members.send(member, peer_messages.INHERITED, dead_nodes)

@@ -1,9 +1,7 @@
-"""Who was asked to give memory back, and has not answered.
+"""Tracks the store's requests to clients to free memory.
 
-What    A client is asked in turn for idle extents, and of each object that it knows the place of
-        whether that is in use. When all have answered, nothing more comes of waiting for who waits
-        for memory itself.
-Never   asks, or reads a clock.
+In each round, the store asks clients for their idle extents, and asks them to unpin the objects
+that they no longer use. Once all have replied, an allocation gains nothing by waiting longer.
 """
 
 from __future__ import annotations
@@ -13,24 +11,24 @@ from collections.abc import Iterable
 from zray.protocol.ids import ObjectId, ProcessId
 
 _AGAIN_S = 0.1
-"""What is in use now may be asked for again after this."""
+"""The minimum time between two rounds."""
 
 
 class Asked:
-    """What the clients of one store were asked."""
+    """The requests of the current round, and the clients that have not replied."""
 
     def __init__(self) -> None:
         self._at = -1.0
         self._objects: set[ObjectId] = set()
-        """Those that it was asked about since then."""
+        """The objects that clients were asked to unpin in this round."""
         self._before: set[ObjectId] = set()
-        """Those of the round before."""
+        """The same for the previous round."""
         self._extents: set[ProcessId] = set()
         self._places: set[ProcessId] = set()
-        """Who has not said which extents are idle, and which places it has forgotten."""
+        """The clients that owe a FREE, and those that owe an UNPINNED."""
 
     def is_due(self, now: float, holders: Iterable[ProcessId]) -> bool:
-        """Return whether to ask all for idle extents, of which these have some; notes that."""
+        """Start a round if one is due, and return whether it was. ``holders`` must reply."""
         if now - self._at <= _AGAIN_S:
             return False
         self._at = now
@@ -41,40 +39,39 @@ class Asked:
     def about(
         self, pinned: dict[ProcessId, list[ObjectId]], *, is_awaited: bool = True
     ) -> dict[ProcessId, list[ObjectId]]:
-        """Return what of this was not asked yet, and note that it is.
+        """Return the pins that were not queried in this round yet, and mark them as queried.
 
         Args:
-            pinned: of each process, the objects that it knows the place of.
-            is_awaited: somebody waits for the answers.
+            pinned: the pinned objects of each process.
+            is_awaited: whether an allocation waits for the replies.
         """
-        left = {
+        unqueried = {
             process: new
-            for process, identities in pinned.items()
-            if (new := [each for each in identities if each not in self._objects])
+            for process, object_ids in pinned.items()
+            if (new := [each for each in object_ids if each not in self._objects])
         }
-        self._objects.update(*left.values())
+        self._objects.update(*unqueried.values())
         if is_awaited:
-            self._places.update(left)
-        return left
+            self._places.update(unqueried)
+        return unqueried
 
-    def was_in_use(self, identity: ObjectId) -> bool:
-        """Return whether an object that is pinned still was asked about in the round before."""
-        return identity in self._before
+    def was_in_use(self, object_id: ObjectId) -> bool:
+        """Return whether a pinned object was already queried in the previous round."""
+        return object_id in self._before
 
     def freed(self, process: ProcessId) -> None:
-        """It has given back its idle extents."""
+        """Record that a process has returned its idle extents."""
         self._extents.discard(process)
 
     def unpinned(self, process: ProcessId) -> None:
-        """It has forgotten the places of what it does not use."""
+        """Record that a process has unpinned the objects that it does not use."""
         self._places.discard(process)
 
     def process_died(self, process: ProcessId) -> None:
-        """It has no more to say."""
         self.freed(process)
         self.unpinned(process)
 
     @property
     def all_answered(self) -> bool:
-        """Whether nobody has more to give, as far as was asked."""
+        """Return whether no reply is outstanding."""
         return not self._extents and not self._places

@@ -1,9 +1,8 @@
-"""This node's objects among other nodes': what is pulled, what is served, who counts whom.
+"""The I/O layer between the object directory, other nodes and the transfer thread.
 
-What    ObjectsElsewhere drives the bulk thread. It performs what the directory commands about other
-        nodes, and hands the bulk thread's events to the directory and the store. What is said to
-        another node passes its fence (borrow_barrier.py).
-Never   decides who holds what or where a value is: brokers/objects/directory.py does.
+RemoteObjects turns the directory's commands into peer messages and pulls, and passes the transfer
+thread's events to the directory and the store. It also applies the borrow barrier to the node's
+outgoing messages (borrow_barrier.py).
 """
 
 from __future__ import annotations
@@ -36,40 +35,34 @@ from .ownership_transfer import Takeovers
 from .store import Store
 
 _GONE_STEP = 500
-"""Lost nodes between two passes over all entries to forget the old ones."""
+"""The number of lost nodes between two scans of all entries that prune the set of lost nodes."""
 
 _BURY_S = 0.25
-"""What a dead node held stays for so long: holds of what it had passed on are under way."""
+"""The time that a dead node's references still count. It may have passed references to other nodes,
+whose ADD_REF messages are in flight."""
 _ROWS_MAX = 500
-"""Objects in one TAKE_OVER."""
+"""The maximum number of objects in one EVACUATE."""
 _EARLY_S = 10.0
-"""A node that others know of and we do not is waited for: links are made one by one."""
+"""The time that messages wait for a node that other nodes know but that is not connected yet."""
 
 Message = tuple[bytes, tuple[Payload, ...]]
 
 
 @dataclass(slots=True)
 class _Early:
-    """What is to be said to a node that is not there yet."""
+    """The messages for a node that is not connected yet."""
 
     since: float
     messages: deque[Message] = field(default_factory=deque)
 
 
 class ObjectsElsewhere:
-    """The objects part of a cluster's member.
+    """The cluster-facing side of a node's object directory.
 
     Args:
-        node: this one.
-        members: the other nodes.
-        membership: which of them are on their way here.
-        loop: of this node.
-        directory: of its objects.
-        store: their memory.
-        perform: does what the node's directory has commanded.
-        bulk: moves the bytes of objects between the nodes.
-        address: where others reach its port.
-        role: of this node.
+        perform: performs the directory's pending commands.
+        bulk: the transfer thread.
+        address: the address at which other nodes reach this node's bulk port.
     """
 
     def __init__(
@@ -101,20 +94,20 @@ class ObjectsElsewhere:
         self.copies = directory.copies
         self.fence = HoldFence()
         self.peers: dict[NodeId, bytes] = {}
-        """Names of other nodes among bulk peers."""
+        """The name of each node on the bulk port."""
         self._early: dict[NodeId, _Early] = {}
         self._gone_len_max = _GONE_STEP
         self._dying: dict[NodeId, float] = {}
-        """Lost nodes whose holds still count, and since when."""
+        """The lost nodes whose references still count, with the time of the loss."""
         self._uncounted: Counter[NodeId] = Counter()
-        """HOLDs that were counted and not acknowledged yet."""
+        """The number of ADD_REF messages from each node that await an acknowledgement."""
         self._pulls: Counter[Purpose] = Counter()
-        """How many objects were asked for, by why."""
+        """The number of pulls by purpose."""
         self._unreached = UnreachedPulls()
         self.along = ValuesAlong(node, members, directory=directory, store=store)
         self._no_room: dict[ObjectId, Exception] = {}
         self._expected: set[ObjectId] = set()
-        """The bulk thread was asked for these before it heard that it is to pull them."""
+        """The objects that the transfer thread was asked to serve before their pull had started."""
         directory.home_died_outcome = error_outcome(
             errors.OwnerDiedError("the node of the process that owns this object is gone")
         )
@@ -124,19 +117,19 @@ class ObjectsElsewhere:
 
     @property
     def greeting(self) -> list[Any]:
-        """What LINK_HELLO says of the bulk port."""
+        """Return the description of the bulk port for LINK_HELLO."""
         return [self.address, self.bulk.own]
 
-    # -- who is there ----------------------------------------------------------------------------
+    # -- membership ------------------------------------------------------------------------------
 
     def node_joined(
-        self, node: NodeId, greeting: list[Any], key: bytes, role: Role = Role.NODE
+        self, node: NodeId, bulk_info: list[Any], key: bytes, role: Role = Role.NODE
     ) -> None:
-        """A node is a member now; ``key`` is the public key it has shown.
+        """Connect to a new member, which has authenticated with the public key ``key``.
 
-        What a gateway has is not pulled: bytes that it sends could be a pickle.
+        A gateway is never a source of objects, because its bytes could be a malicious pickle.
         """
-        address, peer = greeting
+        address, peer = bulk_info
         self.peers[node] = peer
         self.bulk.connect(peer, address, key, is_source=role is not Role.GATEWAY)
         if self._dying.pop(node, None) is not None:
@@ -151,7 +144,6 @@ class ObjectsElsewhere:
                 self._members.deliver(node, header, payloads)
 
     def node_lost(self, node: NodeId) -> None:
-        """A node is gone."""
         peer = self.peers.pop(node, None)
         if peer is not None:
             self.bulk.disconnect(peer)
@@ -159,7 +151,7 @@ class ObjectsElsewhere:
         self._uncounted.pop(node, None)
         self.takeovers.node_lost(node)
         self._directory.node_lost(node)
-        # What was to be said to it is not to be said to its next life.
+        # Discard the commands for the node now, so that they cannot reach it after it reconnects.
         self._perform()
         for pull in self.along.node_lost(node):
             self._ask_sources(pull)
@@ -168,7 +160,7 @@ class ObjectsElsewhere:
         self._send_ready()
 
     def _forget_gone(self) -> None:
-        """Forget lost nodes that neither the GCS nor an entry names; each remote driver is one."""
+        """Forget lost nodes that neither the GCS nor an entry names. Remote drivers add many."""
         directory, membership = self._directory, self._membership
         named = {*membership.living, *membership.ended, *membership.successors, *self._dying}
         named.update(map(node_of, directory.entries))
@@ -176,7 +168,7 @@ class ObjectsElsewhere:
         self._gone_len_max = len(directory.gone) + _GONE_STEP
 
     def sweep(self) -> None:
-        """A few times a second."""
+        """Apply timeouts. The node calls this a few times a second."""
         now = self._loop.now
         self.bulk.sweep()
         self.takeovers.look()
@@ -188,24 +180,27 @@ class ObjectsElsewhere:
                 del self._dying[node]
                 self._directory.process_died(node)
         for node in [node for node, early in self._early.items() if now - early.since >= _EARLY_S]:
-            print(f"node {node.hex()} is not there: what waited for it is dropped", flush=True)
+            print(
+                f"node {node.hex()} did not connect: the messages that waited for it are dropped",
+                flush=True,
+            )
             self.node_lost(node)
-        for identity in self._unreached.failed(now, self._is_coming):
-            self._failed(identity, "the nodes that have it can't be reached")
-        for identity in [each for each in self._expected if not self._is_expected(each)]:
-            self._expected.discard(identity)
-            self._directory.serve(identity)
+        for object_id in self._unreached.failed(now, self._is_coming):
+            self._failed(object_id, "the nodes that have it can't be reached")
+        for object_id in [each for each in self._expected if not self._is_expected(each)]:
+            self._expected.discard(object_id)
+            self._directory.serve(object_id)
 
     # -- sending ---------------------------------------------------------------------------------
 
     def may_go(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
-        """Return whether a message may be sent now; where not, it is sent when it may."""
+        """Return whether a message may be sent now. If not, the barrier sends it later."""
         if self._directory.commands:
-            self._perform()  # HOLDs and STORED_ATs of this very wake go first.
+            self._perform()  # This iteration's ADD_REF and STORED_AT messages go first.
         return self.fence.is_open or self.fence.admit(node, (header, payloads))
 
     def keep_early(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
-        """Keep a message for a node that is not a member yet; False where it was one."""
+        """Buffer a message for a node that is not a member yet. Return False if it was lost."""
         if node in self._directory.gone:
             return False
         early = self._early.get(node)
@@ -218,105 +213,107 @@ class ObjectsElsewhere:
         for node, (header, payloads) in self.fence.ready():
             self._members.deliver(node, header, payloads)
 
-    # -- counting --------------------------------------------------------------------------------
+    # -- peer messages ---------------------------------------------------------------------------
 
-    def hold(self, peer: NodeId, identities: list[ObjectId]) -> None:
-        """HOLD of another node."""
-        self._directory.hold(peer, identities)
+    def hold(self, peer: NodeId, object_ids: list[ObjectId]) -> None:
+        """Handle ADD_REF from another node."""
+        self._directory.hold(peer, object_ids)
         self._uncounted[peer] += 1
 
     def found(self, peer: NodeId, rows: list[list[Any]], *values: Payload) -> None:
-        """FOUND: where objects lie, and perhaps the value of the first."""
+        """Handle LOCATE_REPLY, which may carry the value of its first object."""
         if values and rows and self._may_send(peer):
             self.along.came(rows[0][0], values[0])
-        for identity, found, nbytes, sources in rows:
-            self._directory.found(identity, found, nbytes, sources)
+        for object_id, result, nbytes, sources in rows:
+            self._directory.found(object_id, result, nbytes, sources)
         if values:
-            self._perform()  # Who waits for the value has it pulled: take() is asked first.
+            self._perform()  # Performs the Pull command, which takes the value.
             self.along.let_go()
 
-    def value(self, peer: NodeId, identity: ObjectId, *values: Payload) -> None:
-        """VALUE: the home of an object wants what is kept here, or has it from who keeps it."""
-        if self._directory.is_foreign(identity):
-            kept = self.along.kept(peer, identity)
-            self._members.send(peer, peer_messages.VALUE, identity, payloads=kept)
+    def value(self, peer: NodeId, object_id: ObjectId, *values: Payload) -> None:
+        """Handle VALUE: a request from the object's owner node, or the reply to this node's."""
+        if self._directory.is_foreign(object_id):
+            payloads = self.along.kept(peer, object_id)
+            self._members.send(peer, peer_messages.VALUE, object_id, payloads=payloads)
             return
-        pull = self.along.answered(peer, identity)
+        pull = self.along.answered(peer, object_id)
         if pull is None:
             return
         if values:
-            self.along.came(identity, values[0])
+            self.along.came(object_id, values[0])
         if not self.along.take(pull):
             self._ask_sources(pull)
         self.along.let_go()
 
     def counted(self, peer: NodeId, count: int) -> None:
-        """HOLDS_COUNTED: the other node has counted so many HOLDs of ours."""
+        """Handle ADD_REF_ACK."""
         self.fence.counted(peer, count)
         self._send_ready()
 
     def after_wake(self) -> None:
-        """Acknowledge what was counted in this wake."""
+        """Acknowledge the ADD_REF messages of this event loop iteration."""
         if self._uncounted:
             counted, self._uncounted = self._uncounted, Counter()
             for peer, count in counted.items():
                 self._members.send(peer, peer_messages.HOLDS_COUNTED, count)
 
-    # -- what the directory commands -------------------------------------------------------------
+    # -- commands of the directory ---------------------------------------------------------------
 
     def perform(self, commands: Iterable[types.Command]) -> None:
-        """Perform commands of the directory that are about other nodes.
+        """Perform the directory's commands that involve other nodes.
 
-        HOLDs first: the sooner they are counted, the less waits for them; RELEASEs last.
+        ADD_REF goes first, so that the barrier opens early, and REMOVE_REF goes last.
         """
-        holds: dict[NodeId, list[ObjectId]] = {}
+        add_refs: dict[NodeId, list[ObjectId]] = {}
         rows: dict[int, dict[NodeId, list[Any]]] = {
             peer_messages.COPY_GONE: {},
             peer_messages.FOUND: {},
         }
-        asked: dict[tuple[NodeId, int], list[ObjectId]] = {}
+        locates: dict[tuple[NodeId, int], list[ObjectId]] = {}
         stored: list[types.StoredHere] = []
-        entrusted: list[tuple[NodeId, int, list[Any]]] = []
+        replication: list[tuple[NodeId, int, list[Any]]] = []
         releases: dict[NodeId, list[Any]] = {}
         for command in commands:
             match command:
-                case types.HoldAt(identity):
-                    holds.setdefault(self._directory.homes.of(identity), []).append(identity)
-                case types.ReleaseAt(node, identity):
-                    releases.setdefault(node, []).append([identity, 1])
-                case types.LocateAt(identity, purpose):
-                    asked.setdefault((self._directory.homes.of(identity), purpose), []).append(
-                        identity
+                case types.HoldAt(object_id):
+                    add_refs.setdefault(self._directory.homes.of(object_id), []).append(object_id)
+                case types.ReleaseAt(node, object_id):
+                    releases.setdefault(node, []).append([object_id, 1])
+                case types.LocateAt(object_id, purpose):
+                    locates.setdefault((self._directory.homes.of(object_id), purpose), []).append(
+                        object_id
                     )
-                case types.CopyGone(identity):
-                    gone = rows[peer_messages.COPY_GONE]
-                    gone.setdefault(self._directory.homes.of(identity), []).append(identity)
-                case types.Found(node, identity, found, nbytes, sources):
-                    answers = rows[peer_messages.FOUND].setdefault(node, [])
-                    answers.append([identity, found, nbytes, list(sources)])
+                case types.CopyGone(object_id):
+                    dropped = rows[peer_messages.COPY_GONE]
+                    dropped.setdefault(self._directory.homes.of(object_id), []).append(object_id)
+                case types.Found(node, object_id, result, nbytes, sources):
+                    replies = rows[peer_messages.FOUND].setdefault(node, [])
+                    replies.append([object_id, result, nbytes, list(sources)])
                 case types.StoredHere():
                     stored.append(command)
                 case types.EntrustTo(node, row):
-                    entrusted.append((node, peer_messages.ENTRUST, [[list(row)], False]))
-                case types.TellEntrusted(node, identity):
-                    entrusted.append((node, peer_messages.ENTRUSTED, [[identity]]))
+                    replication.append((node, peer_messages.ENTRUST, [[list(row)], False]))
+                case types.TellEntrusted(node, object_id):
+                    replication.append((node, peer_messages.ENTRUSTED, [[object_id]]))
                 case _:
                     self._perform_bulk(command)
-        for home, identities in holds.items():
-            if home not in self._directory.gone:
-                self.fence.held(home)
-                self._members.send(home, messages.HOLD, identities, False)
-        for made in stored:
-            home = self._directory.homes.of(made.object)
-            self._members.send(home, peer_messages.STORED_AT, made.object, made.nbytes, made.holder)
-        for node, kind, fields in entrusted:
+        for owner_node, object_ids in add_refs.items():
+            if owner_node not in self._directory.gone:
+                self.fence.held(owner_node)
+                self._members.send(owner_node, messages.HOLD, object_ids, False)
+        for result in stored:
+            owner_node = self._directory.homes.of(result.object)
+            self._members.send(
+                owner_node, peer_messages.STORED_AT, result.object, result.nbytes, result.holder
+            )
+        for node, kind, fields in replication:
             self._members.send(node, kind, *fields)
-        for (home, purpose), identities in asked.items():
-            self._members.send(home, peer_messages.LOCATE_FOREIGN, identities, purpose)
+        for (owner_node, purpose), object_ids in locates.items():
+            self._members.send(owner_node, peer_messages.LOCATE_FOREIGN, object_ids, purpose)
         for kind, by_node in rows.items():
             for node, each in by_node.items():
-                is_found = kind == peer_messages.FOUND
-                values = self.along.to_send(node, each) if is_found else ()
+                is_reply = kind == peer_messages.FOUND
+                values = self.along.to_send(node, each) if is_reply else ()
                 self._members.send(node, kind, each, payloads=values)
         for node, deltas in releases.items():
             self._members.send(node, messages.RELEASE, deltas, [])
@@ -325,41 +322,41 @@ class ObjectsElsewhere:
         match command:
             case types.Pull():
                 self._pull(command)
-            case types.CancelPull(identity):
-                if not (self._unreached.cancel(identity) or self.along.cancel(identity)):
-                    self.bulk.cancel(identity)
-            case types.Serve(identity, offset, nbytes):
+            case types.CancelPull(object_id):
+                if not (self._unreached.cancel(object_id) or self.along.cancel(object_id)):
+                    self.bulk.cancel(object_id)
+            case types.Serve(object_id, offset, nbytes):
                 self._store.pin(offset)
-                self.bulk.located(identity, offset, nbytes)
-            case types.Absent(identity):
-                self.bulk.absent(identity, "it is not there")
+                self.bulk.located(object_id, offset, nbytes)
+            case types.Absent(object_id):
+                self.bulk.absent(object_id, "the node does not have it")
             case _:
-                raise errors.InternalError(f"nobody performs {command}")
+                raise errors.InternalError(f"unknown directory command {command}")
 
     def _pull(self, command: types.Pull) -> None:
-        identity, purpose = command.object, Purpose(command.purpose)
-        self._no_room.pop(identity, None)
+        object_id, purpose = command.object, Purpose(command.purpose)
+        self._no_room.pop(object_id, None)
         self._pulls[purpose] += 1
-        is_here, is_expected = self.along.take(command), identity in self._expected
-        self._expected.discard(identity)
-        if is_expected and is_here:
-            self._directory.serve(identity)
+        is_local, is_expected = self.along.take(command), object_id in self._expected
+        self._expected.discard(object_id)
+        if is_expected and is_local:
+            self._directory.serve(object_id)
         elif is_expected:
-            self.bulk.absent(identity, "it is on its way here")
-        may_send = [node for node in command.sources if self._may_send(node)]
-        if not is_here and not self.along.ask(command, may_send):
+            self.bulk.absent(object_id, "the node is still pulling it")
+        sources = [node for node in command.sources if self._may_send(node)]
+        if not is_local and not self.along.ask(command, sources):
             self._ask_sources(command)
 
     def _ask_sources(self, command: types.Pull) -> None:
-        identity, purpose = command.object, Purpose(command.purpose)
+        object_id, purpose = command.object, Purpose(command.purpose)
         known = [self.peers[node] for node in command.sources if self._may_send(node)]
         if not known and any(map(self._is_coming, command.sources)):
             self._unreached.wait(command, self._loop.now)
             return
-        self.bulk.want(identity, command.nbytes, known, purpose)
+        self.bulk.want(object_id, command.nbytes, known, purpose)
 
     def _is_coming(self, node: NodeId) -> bool:
-        """Whether a node lives as far as is known, and the link to it is to be made still."""
+        """Return whether a node is believed to be alive but is not connected yet."""
         if node in self.peers:
             return False
         is_new = node not in self._directory.gone
@@ -367,92 +364,93 @@ class ObjectsElsewhere:
 
     @property
     def kept_for_others(self) -> int:
-        """How many objects are kept here for processes of nodes that are there."""
-        kept = self._directory.evacuation.kept_for(set(self._members))
-        return sum(map(len, kept.values()))
+        """Return the number of primary copies that this node stores for connected nodes."""
+        stored = self._directory.evacuation.kept_for(set(self._members))
+        return sum(map(len, stored.values()))
 
     def move_out(self) -> None:
-        """Have the homes of what is kept here take it over; again for what has not gone yet."""
+        """Move this draining node's objects away. A repeated call resends what is left."""
         self.takeovers.move_out()
-        kept = self._directory.evacuation.kept_for(set(self._members))
-        for home, rows in kept.items():
+        stored = self._directory.evacuation.kept_for(set(self._members))
+        for owner_node, rows in stored.items():
             for low in range(0, len(rows), _ROWS_MAX):
                 part = rows[low : low + _ROWS_MAX]
-                self._members.send(home, peer_messages.TAKE_OVER, [list(row) for row in part])
+                self._members.send(owner_node, peer_messages.TAKE_OVER, [list(row) for row in part])
 
     @property
     def at_risk(self) -> int:
-        """How many objects of this node would be lost with it, though others refer to them."""
+        """Return the number of owned objects that other nodes would lose with this node."""
         return self.takeovers.at_risk
 
     def stays(self, node: NodeId) -> None:
-        """A node that was about to leave stays: it keeps its objects itself."""
+        """Release the replicas for a node whose drain was cancelled."""
         self._directory.homes.stays(node)
 
-    # -- what the bulk thread says ---------------------------------------------------------------
+    # -- events of the transfer thread -----------------------------------------------------------
 
     def serve(self) -> None:
-        """Take what the bulk thread has to say."""
+        """Handle the pending events of the transfer thread."""
         for event in self.bulk.events():
             match event:
-                case transferring.Allocate(pull, identity, nbytes):
-                    self._allocate(pull, identity, nbytes)
+                case transferring.Allocate(pull, object_id, nbytes):
+                    self._allocate(pull, object_id, nbytes)
                 case transferring.FreeExtent(offset):
                     self._store.freed(self._node, [offset])
-                case transferring.Arrived(identity, offset, nbytes, pinned):
+                case transferring.Arrived(object_id, offset, nbytes, pinned):
                     self._store.registered(offset)
                     if pinned:
                         self._store.pin(offset)
-                    self._no_room.pop(identity, None)
-                    self._directory.pulled(identity, offset, nbytes)
-                case transferring.Failed(identity, reason):
-                    self._failed(identity, reason)
-                case transferring.Locate(identity):
-                    if self._is_expected(identity):
-                        self._expected.add(identity)
+                    self._no_room.pop(object_id, None)
+                    self._directory.pulled(object_id, offset, nbytes)
+                case transferring.Failed(object_id, reason):
+                    self._failed(object_id, reason)
+                case transferring.Locate(object_id):
+                    if self._is_expected(object_id):
+                        self._expected.add(object_id)
                     else:
-                        self._directory.serve(identity)
-                case transferring.Unpin(_identity, offset):
+                        self._directory.serve(object_id)
+                case transferring.Unpin(_object_id, offset):
                     self._store.unpin(offset)
 
     def _may_send(self, node: NodeId) -> bool:
-        """Whether a node is a source."""
+        """Return whether this node accepts values from another node."""
         member = self._members.get(node)
         return node in self.peers and member is not None and member.role is not Role.GATEWAY
 
-    def _is_expected(self, identity: ObjectId) -> bool:
-        """Whether the home named us as a source, and its word to us is still under way."""
-        entry = self._directory.entries.get(identity)
+    def _is_expected(self, object_id: ObjectId) -> bool:
+        """Return whether this node is a named source that still awaits its own LOCATE_REPLY."""
+        entry = self._directory.entries.get(object_id)
         return entry is not None and entry.asked is not None and entry.outcome is None
 
-    def _allocate(self, pull: int, identity: ObjectId, nbytes: int) -> None:
+    def _allocate(self, pull: int, object_id: ObjectId, nbytes: int) -> None:
         def done(extent: Extent | None, error: Exception | None) -> None:
             if extent is not None:
                 self.bulk.allocated(pull, extent.offset, fresh=extent.fresh)
             elif error is not None:
-                self._no_room[identity] = error
+                self._no_room[object_id] = error
                 self.bulk.refused(pull, str(error))
 
         self._store.allocate(self._node, nbytes, self._loop.now, done)
 
-    def _failed(self, identity: ObjectId, reason: str) -> None:
-        error = self._no_room.pop(identity, None)
-        no_room = error is not None
+    def _failed(self, object_id: ObjectId, reason: str) -> None:
+        error = self._no_room.pop(object_id, None)
+        store_full = error is not None
         if error is None:
-            error = errors.ObjectLostError(f"object {identity.hex()} cannot be had: {reason}")
-        self._directory.pull_failed(identity, error_outcome(error), no_room=no_room)
+            error = errors.ObjectLostError(
+                f"object {object_id.hex()} could not be fetched: {reason}"
+            )
+        self._directory.pull_failed(object_id, error_outcome(error), no_room=store_full)
 
-    # -- for people, tests and the end -----------------------------------------------------------
+    # -- statistics and shutdown -----------------------------------------------------------------
 
     def statistics(self) -> dict[str, int]:
-        """Return counts for status and tests."""
         pulls = {f"pulls_{each.name.lower()}": self._pulls[each] for each in PULLED}
         moved = self.bulk.statistics()
         for name, nbytes in self.along.counts.items():
             moved[name] += nbytes
-        along = {"values_along_bytes": self.along.counts["received_bytes"]}
-        return {**moved, **self.fence.statistics(), **pulls, **along}
+        inline = {"values_along_bytes": self.along.counts["received_bytes"]}
+        return {**moved, **self.fence.statistics(), **pulls, **inline}
 
     def close(self) -> None:
-        """Stop the bulk thread: the segment may be unmapped after it."""
+        """Stop the transfer thread. The segment may be unmapped only afterwards."""
         self.bulk.close()

@@ -1,11 +1,10 @@
-"""Objects that are to be at two nodes: what actors with survives="node" make, take and return.
+"""Replicates the objects that actors with survives="node" produce, take or return.
 
-What    An actor's worker names objects before it says anything that depends on them. Of those that
-        only this node has, another node is to have the value as well (ENTRUST): the object's home,
-        or where that is here, the successor. When all are there, the worker hears so (Copied). The
-        home has asked for a copy as long as the object lives: one that is lost is made anew.
-Never   decides which objects these are (actors/replay/output_commit.py), or brings a value itself.
-Spec    docs/explanation/recovery.md, "When its node is lost".
+This is the object side of output commit (actors/replay/output_commit.py). An actor's worker names
+its objects before it sends anything that depends on them. Each object that only this node has is
+replicated to its owner node or, if this node is the owner node, to the successor (REPLICATE). Once
+all replicas are acknowledged, the Replicated command informs the worker. An object stays replicated
+until its last reference is released, so a lost replica is replaced.
 """
 
 from __future__ import annotations
@@ -23,26 +22,25 @@ from .types import COPIES, Command, Copied, EntrustTo, Entry, TellEntrusted
 
 
 class _Directory(Protocol):
-    """What this uses of the directory that the objects are in."""
+    """The part of ObjectDirectory that this module uses."""
 
     entries: dict[ObjectId, Entry]
     commands: list[Command]
     copies_died_outcome: bytes
     homes: Homes
 
-    def is_foreign(self, identity: ObjectId) -> bool: ...
-    def entry(self, identity: ObjectId) -> Entry: ...
-    def add(self, identity: ObjectId, entry: Entry, holder: bytes, units: int) -> None: ...
-    def contain(self, identity: ObjectId, entry: Entry, contained: list[ObjectId]) -> None: ...
-    def locate(self, process: ProcessId, identities: list[ObjectId], purpose: int) -> None: ...
+    def is_foreign(self, object_id: ObjectId) -> bool: ...
+    def entry(self, object_id: ObjectId) -> Entry: ...
+    def add(self, object_id: ObjectId, entry: Entry, holder: bytes, delta: int) -> None: ...
+    def contain(self, object_id: ObjectId, entry: Entry, contained: list[ObjectId]) -> None: ...
+    def locate(self, process: ProcessId, object_ids: list[ObjectId], purpose: int) -> None: ...
 
 
 class SecondCopies:
-    """Both sides of it, for one directory.
+    """Both sides of object replication, for one directory.
 
     Args:
-        directory: where the objects are known.
-        resolve: gives one an outcome, for good.
+        resolve: sets an object's outcome and notifies its waiters.
     """
 
     def __init__(
@@ -50,183 +48,183 @@ class SecondCopies:
     ) -> None:
         self._directory, self._resolve = directory, resolve
         self.keeper: Callable[[], NodeId | None] = lambda: None
-        """Set by the cluster: returns who is to have copies; b"": not known yet; None: nobody."""
+        """Set by the cluster. Returns the successor, None if there is none, or b"" if unknown."""
         self.other: dict[ObjectId, NodeId] = {}
-        """By object that is to be at two nodes, the other one; b"": none was asked."""
+        """The other node of each replicated object, or b"" if no node has been asked yet."""
         self._there: set[ObjectId] = set()
-        """Those of them that the other node has, or that nobody could have."""
+        """The objects whose replica is acknowledged, or for which no other node exists."""
         self._questions: dict[ActorId, deque[tuple[int, list[ObjectId]]]] = {}
         self._kept: set[ObjectId] = set()
-        """Second copies that are here for another home."""
+        """The replicas that this node stores for other owner nodes."""
         self._awaited: dict[ObjectId, set[NodeId]] = {}
-        """Objects on their way here, and who is to hear of their arrival."""
+        """The replicas that this node is pulling, with the nodes that await an acknowledgement."""
 
-    # -- where the first copy is -------------------------------------------------------------------
+    # -- the node with the original --------------------------------------------------------------
 
-    def want(self, actor: ActorId, question: int, named: Iterable[ObjectId]) -> None:
-        """An actor here names objects: nothing may leave it before they are at two nodes."""
-        self._questions.setdefault(actor, deque()).append((question, self.replicate(named)))
+    def want(self, actor: ActorId, request: int, object_ids: Iterable[ObjectId]) -> None:
+        """Replicate an actor's objects, and emit Replicated for the request once they are safe."""
+        self._questions.setdefault(actor, deque()).append((request, self.replicate(object_ids)))
         self._answer()
 
-    def replicate(self, named: Iterable[ObjectId]) -> list[ObjectId]:
-        """Have another node keep the objects that only this one has; return those objects."""
-        objects = self._only_here(named)
-        for identity in objects:
-            self.other.setdefault(identity, b"")
+    def replicate(self, object_ids: Iterable[ObjectId]) -> list[ObjectId]:
+        """Replicate those of the objects that only this node has, and return them."""
+        objects = self._only_here(object_ids)
+        for object_id in objects:
+            self.other.setdefault(object_id, b"")
         self._ask(objects)
         return objects
 
-    def _only_here(self, named: Iterable[ObjectId]) -> list[ObjectId]:
-        """Return those that would be lost with this node, with what they contain."""
+    def _only_here(self, object_ids: Iterable[ObjectId]) -> list[ObjectId]:
+        """Return the objects, including nested ones, that would be lost with this node."""
         directory = self._directory
-        ahead, found = list(named), dict[ObjectId, None]()
-        while ahead:
-            identity = ahead.pop()
-            entry = directory.entries.get(identity)
-            if entry is None or entry.is_actor or identity in found:
+        to_visit, objects = list(object_ids), dict[ObjectId, None]()
+        while to_visit:
+            object_id = to_visit.pop()
+            entry = directory.entries.get(object_id)
+            if entry is None or entry.is_actor or object_id in objects:
                 continue
-            ahead += entry.contained
-            if directory.is_foreign(identity):
-                is_only = directory.homes.of(identity) in entry.holders
+            to_visit += entry.contained
+            if directory.is_foreign(object_id):
+                is_only_copy = directory.homes.of(object_id) in entry.holders
             else:
-                is_only = _is_here(entry) or self._is_small(entry)
-            if is_only and not any(entry.kept_at.values()):
-                found[identity] = None
-        return list(found)
+                is_only_copy = _is_here(entry) or self._is_small(entry)
+            if is_only_copy and not any(entry.kept_at.values()):
+                objects[object_id] = None
+        return list(objects)
 
     def _is_small(self, entry: Entry) -> bool:
-        """Whether all that is known of a value is its outcome."""
-        found = entry.outcome
-        if found is None or found == self._directory.copies_died_outcome:
+        """Return whether the entry's outcome is the value itself."""
+        result = entry.outcome
+        if result is None or result == self._directory.copies_died_outcome:
             return False
-        return found[0] not in (outcome.STORED, outcome.ELSEWHERE)
+        return result[0] not in (outcome.STORED, outcome.ELSEWHERE)
 
     def _ask(self, objects: Iterable[ObjectId]) -> None:
-        """Have other nodes keep what none was asked to."""
+        """Send REPLICATE for the objects for which no node has been asked yet."""
         directory = self._directory
-        keeper = self.keeper()
-        for identity in objects:
-            if self.other[identity]:
+        successor = self.keeper()
+        for object_id in objects:
+            if self.other[object_id]:
                 continue
-            entry, is_foreign = directory.entries[identity], directory.is_foreign(identity)
-            other = directory.homes.of(identity) if is_foreign else keeper
+            entry, is_foreign = directory.entries[object_id], directory.is_foreign(object_id)
+            other = directory.homes.of(object_id) if is_foreign else successor
             if other is None:
-                self._there.add(identity)
+                self._there.add(object_id)
                 continue
-            self._there.discard(identity)
+            self._there.discard(object_id)
             if not other:
                 continue
-            self.other[identity] = other
+            self.other[object_id] = other
             if not is_foreign:
-                entry.kept_at.setdefault(other, False)  # It hears when the object goes.
-            found = entry.outcome if self._is_small(entry) else None
-            directory.commands.append(EntrustTo(other, (identity, [*entry.contained], found)))
+                entry.kept_at.setdefault(other, False)  # It gets a REMOVE_REF at the end.
+            result = entry.outcome if self._is_small(entry) else None
+            directory.commands.append(EntrustTo(other, (object_id, [*entry.contained], result)))
 
     def copied(self, node: NodeId, objects: Iterable[ObjectId]) -> None:
-        """ENTRUSTED: a node has these."""
-        for identity in objects:
-            if self.other.get(identity) != node:
+        """Handle REPLICATE_ACK."""
+        for object_id in objects:
+            if self.other.get(object_id) != node:
                 continue
-            self._there.add(identity)
-            entry = self._directory.entries[identity]
-            if not self._directory.is_foreign(identity) and not self._is_small(entry):
+            self._there.add(object_id)
+            entry = self._directory.entries[object_id]
+            if not self._directory.is_foreign(object_id) and not self._is_small(entry):
                 entry.kept_at[node] = True
                 entry.places[node] = None
         self._answer()
 
     def _answer(self) -> None:
-        for actor, questions in list(self._questions.items()):
-            answered = 0
-            while questions and all(
-                identity in self._there or identity not in self.other
-                for identity in questions[0][1]
+        for actor, requests in list(self._questions.items()):
+            completed = 0
+            while requests and all(
+                object_id in self._there or object_id not in self.other
+                for object_id in requests[0][1]
             ):
-                answered = questions.popleft()[0]
-            if answered:
-                self._directory.commands.append(Copied(actor, answered))
-            if not questions:
+                completed = requests.popleft()[0]
+            if completed:
+                self._directory.commands.append(Copied(actor, completed))
+            if not requests:
                 del self._questions[actor]
 
-    # -- where the second one is -------------------------------------------------------------------
+    # -- the node with the replica ---------------------------------------------------------------
 
     def entrusted(self, node: NodeId, rows: Iterable[Entrusted]) -> None:
-        """ENTRUST: a node has what only it has kept here as well."""
-        directory = self._directory
-        for identity, contained, found in rows:
-            if directory.is_foreign(identity):
-                entry = directory.entry(identity)
+        """Handle REPLICATE: keep a replica of objects that only the sender has."""
+        directory, entries = self._directory, self._directory.entries
+        for object_id, contained, result in rows:
+            if directory.is_foreign(object_id):
+                entry = directory.entry(object_id)
                 if node not in entry.holders:
-                    directory.add(identity, entry, node, 1)
-                self._kept.add(identity)
-            elif node not in getattr(directory.entries.get(identity), "kept_at", ()):
-                directory.commands.append(TellEntrusted(node, identity))  # It has given it up.
+                    directory.add(object_id, entry, node, 1)
+                self._kept.add(object_id)
+            elif object_id not in entries or node not in entries[object_id].kept_at:
+                directory.commands.append(TellEntrusted(node, object_id))  # Already released.
                 continue
             else:
-                entry = directory.entries[identity]
+                entry = directory.entries[object_id]
                 if entry.kept_at[node]:
-                    self.other[identity] = node
-                    self._there.add(identity)
+                    self.other[object_id] = node
+                    self._there.add(object_id)
             missing = [inner for inner in contained if inner not in entry.contained]
-            directory.contain(identity, entry, missing)
-            if found is not None and entry.outcome is None:
-                self._resolve(identity, entry, found)
+            directory.contain(object_id, entry, missing)
+            if result is not None and entry.outcome is None:
+                self._resolve(object_id, entry, result)
             if self._has(entry, node):
-                directory.commands.append(TellEntrusted(node, identity))
+                directory.commands.append(TellEntrusted(node, object_id))
             else:
-                self._awaited.setdefault(identity, set()).add(node)
-                directory.locate(COPIES, [identity], Purpose.GET)
+                self._awaited.setdefault(object_id, set()).add(node)
+                directory.locate(COPIES, [object_id], Purpose.GET)
 
     def _has(self, entry: Entry, node: NodeId) -> bool:
-        """Whether nothing of an object would be lost with that node."""
+        """Return whether the object would survive the loss of that node."""
         return _is_here(entry) or self._is_small(entry) or entry.kept_at.get(node) is False
 
-    def arrived(self, identity: ObjectId) -> None:
-        """An object that was awaited is here, or could not be had: then sweep() tries again."""
-        entry = self._directory.entries.get(identity)
+    def arrived(self, object_id: ObjectId) -> None:
+        """Acknowledge a replica that has arrived. If its pull failed, tick() retries."""
+        entry = self._directory.entries.get(object_id)
         if entry is not None and _is_here(entry):
-            for node in sorted(self._awaited.pop(identity, ())):
-                self._directory.commands.append(TellEntrusted(node, identity))
+            for node in sorted(self._awaited.pop(object_id, ())):
+                self._directory.commands.append(TellEntrusted(node, object_id))
 
-    # -- as time goes ------------------------------------------------------------------------------
+    # -- failures and retries --------------------------------------------------------------------
 
     def node_lost(self, node: NodeId) -> None:
-        """A node is gone, with all that it has kept or was about to."""
-        for identity, other in self.other.items():
+        """Mark the replicas on a lost node as missing."""
+        for object_id, other in self.other.items():
             if other == node:
-                self.other[identity] = b""
-                self._there.discard(identity)
+                self.other[object_id] = b""
+                self._there.discard(object_id)
 
-    def dropped(self, identity: ObjectId) -> None:
-        """Nobody refers to an object any more."""
-        self._kept.discard(identity)
-        self._awaited.pop(identity, None)
-        if self.other.pop(identity, None) is not None:
-            self._there.discard(identity)
+    def dropped(self, object_id: ObjectId) -> None:
+        """Forget an object whose last reference was released."""
+        self._kept.discard(object_id)
+        self._awaited.pop(object_id, None)
+        if self.other.pop(object_id, None) is not None:
+            self._there.discard(object_id)
             if self._questions:
                 self._answer()
 
     def sweep(self) -> None:
-        """A few times a second: other nodes may have gone, or be there to keep something."""
+        """Replace missing replicas and retry failed pulls. Called a few times a second."""
         directory = self._directory
-        for identity in [each for each in self._kept if not directory.is_foreign(each)]:
-            self._kept.discard(identity)  # Its home is dead, and this is the successor.
-            self.other.setdefault(identity, b"")
-        for identity, other in self.other.items():
-            entry = directory.entries[identity]
-            if directory.is_foreign(identity):
-                is_kept = other == directory.homes.of(identity)
+        for object_id in [each for each in self._kept if not directory.is_foreign(each)]:
+            self._kept.discard(object_id)  # This node has taken over its dead owner node.
+            self.other.setdefault(object_id, b"")
+        for object_id, other in self.other.items():
+            entry = directory.entries[object_id]
+            if directory.is_foreign(object_id):
+                is_current = other == directory.homes.of(object_id)
             else:
-                is_kept = other in entry.kept_at
-            if not is_kept:
-                self.other[identity] = b""
-        self._ask([identity for identity, other in self.other.items() if not other])
-        for identity in list(self._awaited):
-            if COPIES not in directory.entries[identity].waiters:
-                directory.locate(COPIES, [identity], Purpose.GET)
+                is_current = other in entry.kept_at
+            if not is_current:
+                self.other[object_id] = b""
+        self._ask([object_id for object_id, other in self.other.items() if not other])
+        for object_id in list(self._awaited):
+            if COPIES not in directory.entries[object_id].waiters:
+                directory.locate(COPIES, [object_id], Purpose.GET)
         self._answer()
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is violated."""
         entries = self._directory.entries
         assert self._there <= self.other.keys() <= entries.keys()
         assert self._kept <= entries.keys()

@@ -1,11 +1,11 @@
-"""What the last life of an actor had held stays until its next one has it.
+"""Keeps a crashed actor's object references alive until the actor has restarted or is dead.
 
-What    An actor that comes back as it was has references in its state, to objects that nobody else
-        may hold. So the holds of its dead worker go only when the next life has started, or the
-        actor is dead; where several such actors shared the worker, when that is so of each. What
-        that worker was to make is lost at once: its next life begins it anew.
-        The constructor's arguments are pinned here too, so that they outlive the actor's creator.
-Never   decides whether an actor has another life.
+The state of a recoverable actor may contain the only references to some objects. The references of
+its dead worker are therefore released only after every such actor of that worker has restarted or
+been declared dead. The worker's pending objects fail at once, because the next incarnation submits
+their tasks again.
+
+The arguments of an actor's constructor are pinned here too, so that they outlive its creator.
 """
 
 from __future__ import annotations
@@ -21,66 +21,64 @@ from .types import ESTATE
 
 
 class Estates:
-    """The holds of dead workers.
-
-    Args:
-        objects: where they are counted.
-    """
+    """The references that one node keeps for actors that may restart."""
 
     def __init__(self, objects: ObjectDirectory) -> None:
         self._objects = objects
         self._left: dict[ActorId, list[ProcessId]] = {}
         self._recorded: dict[ActorId, list[ObjectId]] = {}
-        """What the journals of actors name that have lived on lost nodes."""
+        """The objects named in the journal of each actor whose node was lost."""
         self._heirs: dict[ProcessId, int] = {}
-        """How many actors have not started."""
+        """For each dead worker, the number of its actors that have not restarted yet."""
         self._arguments: dict[ActorId, list[ObjectId]] = {}
 
-    def pin_arguments(self, actor: ActorId, details: ActorSpec) -> None:
-        """Hold the objects that an actor's constructor needs, until unpin_arguments()."""
-        if pins := details.get("pins"):
+    def pin_arguments(self, actor: ActorId, spec: ActorSpec) -> None:
+        """Reference the objects that an actor's constructor needs, until unpin_arguments()."""
+        if pins := spec.get("pins"):
             self._arguments[actor] = pins
             self._objects.hold(ESTATE, pins)
-            if details["restarts"] and (details["detached"] or details.get("survives") == "node"):
+            if spec["restarts"] and (spec["detached"] or spec.get("survives") == "node"):
                 self._objects.copies.replicate(pins)  # It may restart after this node is lost.
 
     def unpin_arguments(self, actor: ActorId) -> list[tuple[ObjectId, int]]:
-        """Return the holds to release for an actor that will not start again."""
+        """Return the references to release for an actor that will not start again."""
         return [(object_id, 1) for object_id in self._arguments.pop(actor, ())]
 
     def left(self, process: ProcessId, actors: list[ActorId]) -> None:
-        """A worker is dead whose actors have another life."""
+        """Keep the references of a dead worker whose actors will restart."""
         objects = self._objects
         self._heirs[process] = len(actors)
         for actor in actors:
             self._left.setdefault(actor, []).append(process)
-        for identity, entry in list(objects.entries.items()):
+        for object_id, entry in list(objects.entries.items()):
             entry.pinned.discard(process)
             entry.waiters.pop(process, None)
-            is_its_own = owner_of(identity) == process and not objects.is_foreign(identity)
-            if is_its_own and entry.outcome is None:
-                objects.share(process, identity, objects.owner_died_outcome, [], first=False)
+            is_owned = owner_of(object_id) == process and not objects.is_foreign(object_id)
+            if is_owned and entry.outcome is None:
+                objects.share(process, object_id, objects.owner_died_outcome, [], first=False)
 
     def recorded(self, actor: ActorId, objects: list[ObjectId]) -> None:
-        """The node that an actor has lived on is lost, and what its worker held there."""
+        """Reference the objects in the journal of an actor whose executing node was lost."""
         self._recorded.setdefault(actor, []).extend(objects)
         self._objects.hold(ESTATE, objects)
 
     def started(self, rows: list[list[Any]]) -> None:
-        """ACTOR_STARTED, of actors whose homes are other nodes."""
+        """Handle ACTOR_STARTED for actors that other nodes own."""
         for actor, _incarnation, _error in rows:
             self.settled(actor)
 
-    def look(self, home: Callable[[ActorId], NodeId | None]) -> None:
-        """None of the actors whose books nobody has any more (b"") has another life."""
-        for actor in [each for each in (*self._left, *self._recorded) if home(each) == b""]:
+    def look(self, owner_node_of: Callable[[ActorId], NodeId | None]) -> None:
+        """Release the pins of the actors that have no owner node (b"") and so cannot restart."""
+        for actor in [
+            each for each in (*self._left, *self._recorded) if owner_node_of(each) == b""
+        ]:
             self.settled(actor)
 
     def settled(self, actor: ActorId) -> None:
-        """An actor has started, or is dead: what it needs it holds itself."""
+        """Release the pins of an actor that has restarted or is dead."""
         held = self._recorded.pop(actor, ())
         if held:
-            self._objects.release(ESTATE, [(identity, 1) for identity in held], [])
+            self._objects.release(ESTATE, [(object_id, 1) for object_id in held], [])
         for process in self._left.pop(actor, ()):
             self._heirs[process] -= 1
             if not self._heirs[process]:

@@ -1,11 +1,9 @@
-"""Spill files: objects that have no room in shared memory, on disk.
+"""The files of objects that were spilled from shared memory to disk.
 
-What    A file for each time that an object makes way, holding exactly its blob: one that has come
-        back may have to go again before the node has deleted the file it came from. The crc32 of
-        the bytes is kept by who holds the SpilledFile and checked when they come back. The
-        directory belongs to one node and one run of it: what an earlier run left there is removed
-        at the start, all of it at close().
-Never   holds the GIL over a copy or a checksum; leaves half a file behind.
+Every spill creates a new file with exactly the object's blob, because a restored object may be
+spilled again before its old file is deleted. The CRC-32 is kept in memory and checked on restore.
+The directory belongs to one run of one node: leftovers are deleted at startup, and all files at
+close(). Copies and checksums release the GIL.
 """
 
 from __future__ import annotations
@@ -24,7 +22,8 @@ from zray._records import frozen
 from zray.errors import ObjectLostError, OutOfDiskError
 
 _STEP_BYTES = 8 << 20
-"""Bytes of one system call and one checksum: the second reads from the cache what the first had."""
+"""The bytes per system call and checksum step, small enough for the checksum to hit the CPU
+cache."""
 
 _SUFFIX = ".blob"
 _FOLDER_PREFIX = "zray-spill-"
@@ -34,13 +33,10 @@ _NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 @frozen
 class SpilledFile:
-    """One object on disk.
+    """A spilled object.
 
     Attributes:
-        path: its file.
-        nbytes: length of the blob and of the file.
-        crc32: checksum of the blob.
-        object_id: 16 bytes.
+        nbytes: the size of the blob and of the file.
     """
 
     path: str
@@ -55,16 +51,16 @@ class SpillStore:
     def __init__(
         self, directory: str, capacity_bytes: int | None = None, *, shared: bool = False
     ) -> None:
-        """Take the directory over.
+        """Take over the directory.
 
         Args:
-            directory: made with mode 0700 if it is missing; spill files found in it are removed.
-            capacity_bytes: bound for the sum of all files; None leaves the disk as the only bound.
-            shared: a user named the directory, and other nodes and files may be in it: keep to a
-                folder of our own in it, and remove those whose nodes are dead.
+            directory: created with mode 0700 if it is missing. Spill files in it are deleted.
+            capacity_bytes: the limit on the total size of the files, or None for no limit.
+            shared: whether the user chose the directory, so that it may have other contents. The
+                store then uses a subdirectory, and deletes those of dead nodes.
 
         Raises:
-            OSError: the directory cannot be made or written.
+            OSError: the directory cannot be created or written.
         """
         self._lock_fd = -1
         if shared:
@@ -72,30 +68,25 @@ class SpillStore:
         self.directory = directory
         self.capacity_bytes = capacity_bytes
         self._files: dict[str, SpilledFile] = {}
-        """By path."""
+        """The files by path."""
         self._serials = itertools.count()
         self._used_bytes = 0
         self._lock = threading.Lock()  # The node deletes while its spill thread writes.
         os.makedirs(directory, mode=0o700, exist_ok=True)
         self.extents_path = os.path.join(directory, "extents")
-        """Of the file for objects that are used from disk (zray/store/fallback_allocation.py)."""
+        """The path of the fallback file (zray/store/fallback_allocation.py)."""
         for name in os.listdir(directory):
             if name.endswith(_SUFFIX) or name == "extents":
                 os.unlink(os.path.join(directory, name))
 
     @property
     def used_bytes(self) -> int:
-        """Sum of the lengths of all files."""
         return self._used_bytes
 
     def write(self, object_id: bytes, view: memoryview) -> SpilledFile:
-        """Write one object; either all of it is on disk afterwards, or nothing.
+        """Write an object's blob to a new file. A failure leaves no file behind.
 
-        The file is not synced: it has no meaning after a crash of the node.
-
-        Args:
-            object_id: 16 bytes.
-            view: the blob, flat bytes.
+        The file is not synced, because it is useless after a crash of the node.
 
         Raises:
             OutOfDiskError: the disk is full, or capacity_bytes would be exceeded.
@@ -108,7 +99,7 @@ class SpillStore:
         try:
             crc32 = _write_file(path, view)
         except BaseException as error:
-            with contextlib.suppress(FileNotFoundError):  # It may not have come to a file.
+            with contextlib.suppress(FileNotFoundError):  # The file may not have been created.
                 os.unlink(path)
             if isinstance(error, OSError):
                 full = error.errno in _NO_SPACE
@@ -123,9 +114,10 @@ class SpillStore:
         return file
 
     def reserve(self, nbytes: int) -> None:
-        """Count an extent on disk as if it were a file; a negative number gives it back.
+        """Count a fallback extent against the capacity. A negative size releases it.
 
-        Raises OutOfDiskError where the disk is full, or capacity_bytes would be exceeded.
+        Raises:
+            OutOfDiskError: the disk is full, or capacity_bytes would be exceeded.
         """
         if nbytes > 0:
             disk = os.statvfs(self.directory)
@@ -138,14 +130,13 @@ class SpillStore:
             self._used_bytes += nbytes
 
     def read_into(self, file: SpilledFile, dest: memoryview) -> None:
-        """Read an object back.
+        """Read a spilled object.
 
         Args:
-            file: what write() returned.
-            dest: writable flat view of exactly file.nbytes bytes; garbage after an error.
+            dest: a flat, writable view of exactly file.nbytes bytes. An error leaves garbage in it.
 
         Raises:
-            ObjectLostError: the file is gone, short, or not what was written.
+            ObjectLostError: the file is missing, truncated or corrupt.
         """
         crc32 = done = 0
         try:
@@ -163,20 +154,20 @@ class SpillStore:
             raise _lost(file, "its checksum does not match")
 
     def delete(self, file: SpilledFile) -> None:
-        """Remove one file; do nothing where it was removed before."""
+        """Delete a file. Idempotent."""
         with self._lock:
             if self._files.pop(file.path, None) is None:
                 return
             self._used_bytes -= file.nbytes
-        with contextlib.suppress(FileNotFoundError):  # Someone tidied up behind our back.
+        with contextlib.suppress(FileNotFoundError):  # Another program has deleted it.
             os.unlink(file.path)
 
     def close(self) -> None:
-        """Remove all files, and the directory if it is empty then."""
+        """Delete all files, and the directory if that leaves it empty."""
         for file in list(self._files.values()):
-            with contextlib.suppress(OSError):  # Litter of a node that ends: the next removes it.
+            with contextlib.suppress(OSError):  # The next node deletes what is left.
                 self.delete(file)
-        with contextlib.suppress(FileNotFoundError):  # Most nodes never need it.
+        with contextlib.suppress(FileNotFoundError):  # Most nodes never create it.
             os.unlink(self.extents_path)
         with contextlib.suppress(OSError):
             if self._lock_fd >= 0:
@@ -194,27 +185,27 @@ class SpillStore:
 
 
 def _claim_folder(parent: str) -> tuple[str, int]:
-    """Make a folder that lives as long as this process; remove those that outlived theirs."""
+    """Create a subdirectory that is locked while this process lives, and delete dead ones."""
     os.makedirs(parent, mode=0o700, exist_ok=True)
     for name in os.listdir(parent):
         if name.startswith(_FOLDER_PREFIX):
             _remove_if_dead(os.path.join(parent, name))
-    folder = tempfile.mkdtemp(prefix=_FOLDER_PREFIX, dir=parent)
+    directory = tempfile.mkdtemp(prefix=_FOLDER_PREFIX, dir=parent)
     lock_fd = os.open(
-        os.path.join(folder, _LOCK_NAME), os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600
+        os.path.join(directory, _LOCK_NAME), os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600
     )
     fcntl.flock(lock_fd, fcntl.LOCK_EX)
-    return folder, lock_fd
+    return directory, lock_fd
 
 
-def _remove_if_dead(folder: str) -> None:
+def _remove_if_dead(directory: str) -> None:
     try:
-        lock_fd = os.open(os.path.join(folder, _LOCK_NAME), os.O_RDWR | os.O_CLOEXEC)
+        lock_fd = os.open(os.path.join(directory, _LOCK_NAME), os.O_RDWR | os.O_CLOEXEC)
     except OSError:
-        return  # Another user's, or a node is about to make its lock.
+        return  # It belongs to another user, or its node has not created the lock yet.
     try:
         fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
     except BlockingIOError:
         return
     finally:
@@ -222,11 +213,11 @@ def _remove_if_dead(folder: str) -> None:
 
 
 def _write_file(path: str, view: memoryview) -> int:
-    """Write a new file and return the crc32 of its bytes."""
+    """Write a new file and return its CRC-32."""
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         if len(view):
-            # All or nothing before the first byte: a full disk is found out at once.
+            # Reserve the space first, so that a full disk fails before any data is written.
             os.posix_fallocate(fd, 0, len(view))
         crc32 = done = 0
         while done < len(view):

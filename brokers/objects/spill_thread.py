@@ -1,7 +1,6 @@
-"""The thread beside a node's loop that waits for the disk.
+"""The thread that does the store's disk I/O, so that the node's event loop never blocks on it.
 
-What    SpillThread runs jobs one after the other. It begins with the first.
-Never   touches the node's books: what a job has found the node takes in at the end of a wake.
+Jobs must not touch the node's state. The node applies their results in its own thread.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ _CLOSE_S = 5.0
 
 
 class SpillThread:
-    """See the module's docstring."""
+    """Runs jobs in order, in a thread that starts with the first job."""
 
     def __init__(self) -> None:
         self._jobs: deque[Callable[[], None]] = deque()
@@ -22,7 +21,7 @@ class SpillThread:
         self._thread: threading.Thread | None = None
 
     def run(self, job: Callable[[], None]) -> None:
-        """Run a job behind those that wait."""
+        """Queue a job."""
         if self._thread is None:
             self._thread = threading.Thread(target=self._work, name="zray-spill", daemon=True)
             self._thread.start()
@@ -37,7 +36,7 @@ class SpillThread:
             self._jobs.popleft()()
 
     def close(self) -> None:
-        """Drop the jobs that wait, and let the one that runs end."""
+        """Drop the queued jobs, and wait for the running one."""
         if self._thread is not None:
             self._jobs.clear()
             self._signal.release()

@@ -1,10 +1,16 @@
-"""The node's shared memory: who leases which extent, and what to do when it is full.
+"""The node's object store: extent leases, and eviction and spilling when memory is full.
 
-What    Extents come from the one allocator. When it is full, clients are asked for idle extents,
-        and copies make way. What still does not fit gets an extent on disk, and where the disk is
-        full it fails with a table of who holds what. Old objects follow to disk little by little,
-        written by a thread.
-Never   reads or unpickles a value.
+A process leases an extent, writes an object into it, and registers it. If an allocation does not
+fit, the store tries these steps in order:
+
+1. It asks clients for their idle extents, and evicts copies that another node also has.
+2. It allocates the extent on disk (fallback allocation). Spilling an old object to make space would
+   copy that object twice, and again when it is read.
+3. If the disk is full too, it waits for STORE_FULL_WAIT_S and then fails with a list of the
+   processes that hold memory.
+
+The oldest objects are spilled in the background, at a sixteenth of the rate of fallback allocation,
+so that unused objects do not occupy memory forever. A get restores them.
 """
 
 from __future__ import annotations
@@ -33,27 +39,28 @@ from .types import Entry, FreeExtent
 
 _SPARES_MAX = 63
 _SPARES_BYTES = 4 << 20
-"""Asking for an extent takes 150 us and writing 1 MB into one 50: most writes should not ask. But
-each extent costs each process that maps it 400 us at first touch, so few should go round."""
+"""The total size of the spare extents for one process. Requesting an extent takes 150 us and
+writing 1 MB takes 50 us, so most writes should need no request. But each process pays 400 us at its
+first touch of an extent, so few extents should be in circulation."""
 _SPARE_BYTES_MAX = 8 << 20
-"""Of those that are larger than all spare ones may be together there is one."""
+"""Extents between _SPARES_BYTES and this size get a single spare."""
 _PREFAULT_BYTES = 64 << 20
 _DISK_RETRY_S = 0.2
-"""A full disk is not asked again before this."""
+"""The backoff after the disk was found full."""
 _ROOM_SHARE = 8
-"""At most this part of the store makes way at a time, unless the next one needs more."""
+"""One round evicts at most 1/8 of the store, unless the first request needs more."""
 _PASSED_SHARE = 16
-"""Of all that goes to disk at once, old objects of this part follow. To write one and read it back
-costs about three times what its bytes cost that went there at once."""
+"""One byte of old objects is spilled for every 16 bytes of fallback allocation. Spilling and
+restoring an object costs about three times as much as allocating it on disk."""
 _RETAINED_POLL_S = 0.02
 """The locks of disconnected clients are checked at most this often."""
 _ANSWER_S = 0.05
-"""Clients need this to say what is no longer in use."""
+"""The time that an allocation waits for clients to release memory."""
 
 
 @dataclass(slots=True)
 class Request:
-    """An allocation that waits for room."""
+    """An allocation that is waiting for free space."""
 
     process: bytes
     nbytes: int
@@ -70,16 +77,12 @@ class _Retained:
 
 
 class Store:
-    """Memory and spill files of one node.
+    """The shared memory and the spill files of one node.
 
     Args:
-        segment: the memory.
-        spill: where objects go that have no room there.
-        thread: writes them, and reads them back.
-        directory: the object directory, which knows what may be spilled.
-        ask_clients: called when memory is short: clients give back what they can.
-        unpin: called with {process: objects} that the process should forget the place of.
-        wake: called from the spill thread when it has finished something.
+        request_reclaim: called when memory is short, to ask clients to free what they can.
+        unpin: called with the objects that each process should unpin.
+        wake: called from the spill thread after each job.
     """
 
     def __init__(
@@ -99,30 +102,31 @@ class Store:
         self.directory = directory
         self.spill = spill
         self.leased: dict[int, tuple[bytes, int, bool]] = {}
-        """Extents in a client's hands: offset -> (process, bytes, fresh)."""
+        """(process, bytes, fresh) of each leased extent, by offset."""
         self.waiting: deque[Request] = deque()
         self.disk_room = DiskRoom(PAGE_BYTES)
-        """Extents of what has no room in memory."""
+        """The allocator for extents on disk."""
         self._passed_bytes = 0
-        """What has gone to disk at once, and no old object has followed yet."""
+        """The bytes of fallback allocation that spilling has not matched yet."""
         self._has_copies = False
-        """The last look has found copies that could make way: there may be more."""
+        """Whether the last round evicted enough copies, so that more may be left."""
         self.spilling: dict[bytes, int] = {}
         self.pins: dict[int, int] = {}
-        """Pin counts of extents that transfers or disconnected clients read: these stay."""
+        """The pin counts of the extents that transfers or disconnected clients are reading."""
         self._retained: dict[bytes, _Retained] = {}
         self._poll_retained_at = 0.0
         self._free_later: set[int] = set()
-        """Of these, the ones whose object is gone."""
+        """The pinned extents whose object has been dropped."""
         self.disk_error: OutOfDiskError | None = None
         self._full_disk_bytes = 0
-        """What was on disk when that came: with less there is room again."""
+        """The disk usage when that error occurred. A lower usage means that there is space
+        again."""
         self.restores = 0
-        """Objects read back from disk so far."""
+        """The number of objects that have been restored from disk."""
         self._holes: dict[int, int] = {}
-        """Extents that came back without memory behind them: offset -> bytes."""
+        """The sizes of the uncommitted ranges in freed extents, by offset."""
         self._shortage = ""
-        """Why the store could not grow when it was asked last; "" where it could."""
+        """The reason why the store could not grow at the last attempt, or "" if it could."""
         self._spill_again_at = 0.0
         self._ask_clients = ask_clients
         self._unpin = unpin
@@ -137,7 +141,7 @@ class Store:
 
     @property
     def pulled_bytes_max(self) -> int:
-        """So much may be on its way here from other nodes at a time: half of the memory."""
+        """Return the limit on the total size of concurrent pulls: half of the store."""
         return max(1, self.segment.capacity_bytes // 2)
 
     # -- allocating ------------------------------------------------------------------------------
@@ -149,7 +153,7 @@ class Store:
         now: float,
         done: Callable[[Extent | None, Exception | None], None],
     ) -> None:
-        """Lease an extent to a process: done(extent, None), perhaps later, or done(None, error)."""
+        """Lease an extent, and call done(extent, None) or done(None, error) now or later."""
         extent = self.lease_now(process, nbytes)
         if extent is not None:
             done(extent, None)
@@ -162,7 +166,7 @@ class Store:
         self.serve(now)
 
     def lease_now(self, process: bytes, nbytes: int) -> Extent | None:
-        """Lease an extent to a process; None where it would have to wait for one."""
+        """Lease an extent to a process, or return None if the request would have to wait."""
         extent = None if self.waiting else self._take(nbytes, process)
         return None if extent is None else self._lease(extent, process)
 
@@ -173,7 +177,7 @@ class Store:
         return extent
 
     def _take(self, nbytes: int, process: bytes) -> Extent | None:
-        """Take an extent, of memory that was used before if there is none to spare for more."""
+        """Allocate an extent. Committed memory is preferred, and growth needs free host memory."""
         extent = self.allocator.allocate(nbytes, may_grow=False, process=process)
         if extent is None:
             self._shortage = self.segment.room.shortage(nbytes, reserves=2)
@@ -182,9 +186,9 @@ class Store:
         return extent
 
     def ahead(self, process: bytes, nbytes: int) -> tuple[list[int], list[int]]:
-        """Lease extents for what a process is to make next: warm ones, and such as are fresh.
+        """Lease extents for a process's next objects, and return the warm and the fresh offsets.
 
-        None where memory is not plentiful. It commits the fresh ones when it needs them.
+        Both lists are empty unless memory is plentiful. The process commits fresh extents on use.
         """
         warm, fresh = self.spares(process, nbytes), list[int]()
         while len(warm) + len(fresh) < _spares_max(nbytes) and self._is_plentiful():
@@ -200,16 +204,16 @@ class Store:
         return not self.waiting and self.allocator.free_bytes * 2 > self.segment.capacity_bytes
 
     def is_awaited_by(self, process: bytes) -> bool:
-        """Return whether a process waits for room in memory, or for values that have to find it."""
+        """Return whether a process waits for free space, either directly or for incoming values."""
         if self._is_plentiful() or not (self.waiting or self.spill.used_bytes):
-            return False  # What is brought from elsewhere has room.
-        asks = any(request.process == process for request in self.waiting)
-        return asks or self.directory.is_being_served(process)
+            return False  # Incoming values fit.
+        is_allocating = any(request.process == process for request in self.waiting)
+        return is_allocating or self.directory.is_being_served(process)
 
     def spares(self, process: bytes, nbytes: int) -> list[int]:
-        """Lease a few more warm extents of the same size: who makes one object makes more.
+        """Lease a few more warm extents of this size for the process's next objects.
 
-        None where memory is not plentiful, and never fresh pages, which would cost their commit.
+        The result is empty unless memory is plentiful. It has no fresh pages, which need a commit.
         """
         spares: list[int] = []
         allocator = self.allocator
@@ -225,11 +229,7 @@ class Store:
         return spares
 
     def serve(self, now: float) -> None:
-        """Serve waiting requests in order. What does not fit in memory gets an extent on disk.
-
-        To write the oldest objects there in its place would copy each of them twice, and once more
-        when it is read.
-        """
+        """Serve the waiting allocations in order, on disk if they do not fit into memory."""
         while self.waiting:
             request = self.waiting[0]
             extent = self._take(request.nbytes, request.process)
@@ -242,84 +242,82 @@ class Store:
                 extent = self._take_on_disk(request.nbytes, now)
                 self._passed_bytes += request.nbytes if extent is not None and fits else 0
             if extent is None and fits and now < request.began + STORE_FULL_WAIT_S:
-                return  # The disk is full: somebody may free something yet.
+                return  # The disk is full, but a process may still free something.
             self.waiting.popleft()
             request.done(extent, None if extent is not None else self._full(request.nbytes))
 
     def _may_have_room(self, request: Request, now: float) -> bool:
-        """Return whether there may be room in memory in a moment."""
+        """Return whether memory may become free very soon."""
         if any(type(command) is FreeExtent for command in self.directory.commands):
             return True
         return not self._asked.all_answered and now < request.began + _ANSWER_S
 
     def _make_room(self, now: float) -> None:
-        """Ask clients for what they do not need, and have others make way: copies and old objects.
+        """Ask clients to free memory, evict copies, and spill some old objects.
 
-        What another node keeps need not be written: it is fetched again. Of the others some are
-        written for much that has gone to disk at once, so that what nobody reads does not keep the
-        memory for ever.
+        A copy needs no spilling, because it can be pulled again.
         """
         leased = [lease for offset, lease in self.leased.items() if offset < ON_DISK]
-        wanted = self._wanted_bytes()
-        may_give = sum(nbytes for _process, nbytes, _fresh in leased) >= wanted
-        if self._asked.is_due(now, (process for process, *_ in leased) if may_give else ()):
+        needed = self._wanted_bytes()
+        could_suffice = sum(nbytes for _process, nbytes, _fresh in leased) >= needed
+        if self._asked.is_due(now, (process for process, *_ in leased) if could_suffice else ()):
             self._ask_clients()
         elif not self._has_copies:
-            return  # All was looked at a moment ago.
+            return  # All objects were scanned a moment ago.
         stored = [
-            (identity, entry)
-            for identity, entry in self.directory.stored()
+            (object_id, entry)
+            for object_id, entry in self.directory.stored()
             if entry.offset < ON_DISK
             and entry.offset not in self.pins
-            and identity not in self.spilling
+            and object_id not in self.spilling
         ]
         pinned: dict[bytes, list[bytes]] = {}
-        for identity, entry in stored:
-            if wanted <= 0:
+        for object_id, entry in stored:
+            if needed <= 0:
                 break
-            if self.directory.drop_copy(identity):
-                wanted -= entry.nbytes
-            elif entry.pinned and self.directory.is_copy(identity, entry):
-                _add(pinned, identity, entry)
-        self._has_copies = wanted <= 0
+            if self.directory.drop_copy(object_id):
+                needed -= entry.nbytes
+            elif entry.pinned and self.directory.is_copy(object_id, entry):
+                _add(pinned, object_id, entry)
+        self._has_copies = needed <= 0
         if pinned:
             self._unpin(self._asked.about(pinned))
         if now >= self._spill_again_at:
             self._write_old(stored)
 
     def _write_old(self, stored: list[tuple[bytes, Entry]]) -> None:
-        """Write some of the oldest objects, for what has gone past them to disk."""
-        wanted = self._passed_bytes // _PASSED_SHARE - sum(self.spilling.values())
+        """Spill the oldest objects, in proportion to the recent fallback allocations."""
+        needed = self._passed_bytes // _PASSED_SHARE - sum(self.spilling.values())
         pinned: dict[bytes, list[bytes]] = {}
-        for identity, entry in stored:
-            if wanted < entry.nbytes:
+        for object_id, entry in stored:
+            if needed < entry.nbytes:
                 break
             if entry.copies or entry.offset < 0:
                 continue
             if not entry.pinned:
-                self._spill(identity, entry.offset, entry.nbytes)
+                self._spill(object_id, entry.offset, entry.nbytes)
                 self._passed_bytes -= entry.nbytes * _PASSED_SHARE
-            elif self._asked.was_in_use(identity):
-                _add(pinned, identity, entry)
+            elif self._asked.was_in_use(object_id):
+                _add(pinned, object_id, entry)
                 continue
             else:
-                _add(pinned, identity, entry)  # It is written the next time.
-            wanted -= entry.nbytes
+                _add(pinned, object_id, entry)  # Spilled in the next round.
+            needed -= entry.nbytes
         if pinned:
             self._unpin(self._asked.about(pinned, is_awaited=False))
 
     def _wanted_bytes(self) -> int:
-        """Return how much the next of those who wait need, so that their waits are one."""
-        most = self.segment.capacity_bytes // _ROOM_SHARE
-        wanted = self.waiting[0].nbytes
+        """Return the size of the first few waiting allocations, to serve them in one round."""
+        limit = self.segment.capacity_bytes // _ROOM_SHARE
+        needed = self.waiting[0].nbytes
         for request in islice(self.waiting, 1, None):
-            if wanted + request.nbytes > most:
+            if needed + request.nbytes > limit:
                 break
-            wanted += request.nbytes
-        return wanted
+            needed += request.nbytes
+        return needed
 
     def _take_on_disk(self, nbytes: int, now: float) -> Extent | None:
-        """Take an extent on disk; None: there is no room either."""
+        """Allocate an extent on disk, or return None if the disk is full."""
         if now < self._spill_again_at and self.spill.used_bytes >= self._full_disk_bytes:
             return None  # It was full a moment ago.
         extent = self.disk_room.allocate(nbytes)
@@ -345,7 +343,7 @@ class Store:
 
         def give_back() -> Callable[[], None]:
             self.segment.disk.free(offset, nbytes)
-            return partial(self.disk_room.free, offset)  # From now on it may be another's.
+            return partial(self.disk_room.free, offset)  # Only now may it be reused.
 
         self._submit(give_back)
 
@@ -354,7 +352,7 @@ class Store:
         for process, extent_bytes, _fresh in self.leased.values():
             name = f"private to or cached by process {process.hex()}"
             held[name] = held.get(name, 0) + extent_bytes
-        for _identity, entry in self.directory.stored():
+        for _object_id, entry in self.directory.stored():
             for process in sorted(entry.pinned):
                 name = f"mapped by process {process.hex()}"
                 held[name] = held.get(name, 0) + entry.nbytes
@@ -375,33 +373,33 @@ class Store:
             " the node with a larger object_store_memory"
         )
 
-    # -- giving back -----------------------------------------------------------------------------
+    # -- freeing ---------------------------------------------------------------------------------
 
     def registered(self, offset: int) -> None:
-        """A leased extent holds a sealed object now: it is the node's."""
+        """End the lease of an extent that now holds a registered object."""
         _process, nbytes, fresh = self.leased.pop(offset, (b"", 0, False))
         if fresh and self._holes:
             self._fill_holes(offset, nbytes)
 
     def owns(self, process: bytes, offset: int) -> bool:
         """Return whether this extent is leased to this process."""
-        found = self.leased.get(offset)
-        return found is not None and found[0] == process
+        lease = self.leased.get(offset)
+        return lease is not None and lease[0] == process
 
     def freed(self, process: bytes, offsets: list[int]) -> None:
-        """FREE: extents that a process gives back; others' are ignored."""
+        """Handle FREE. Extents that are not leased to the process are ignored."""
         for offset in offsets:
             if self.owns(process, offset):
                 self._take_back(offset)
         self._asked.freed(process)
 
-    def unpinned(self, process: bytes, identities: list[bytes]) -> None:
-        """UNPINNED: a process has forgotten where these lie; what else it was asked for it uses."""
-        self.directory.unpinned(process, identities)
+    def unpinned(self, process: bytes, object_ids: list[bytes]) -> None:
+        """Handle UNPINNED. The process still uses the queried objects that it does not list."""
+        self.directory.unpinned(process, object_ids)
         self._asked.unpinned(process)
 
     def free_extent(self, offset: int) -> None:
-        """An object's extent is free, as soon as it is not pinned."""
+        """Free an extent now, or after its last unpin()."""
         if offset in self.pins:
             self._free_later.add(offset)
             return
@@ -409,11 +407,10 @@ class Store:
         self._free(offset)
 
     def pin(self, offset: int) -> None:
-        """Keep an extent in place, and out of reuse, until unpin()."""
+        """Protect an extent from spilling and reuse until unpin()."""
         self.pins[offset] = self.pins.get(offset, 0) + 1
 
     def unpin(self, offset: int) -> None:
-        """Give one pin() back."""
         count = self.pins.pop(offset) - 1
         if count:
             self.pins[offset] = count
@@ -456,7 +453,7 @@ class Store:
                 del self._retained[process]
 
     def process_died(self, process: bytes) -> None:
-        """Free every extent that a dead process had leased, or waits for."""
+        """Free the leased extents of a dead process, and cancel its waiting allocations."""
         self._asked.process_died(process)
         if any(request.process == process for request in self.waiting):
             self.waiting = deque(request for request in self.waiting if request.process != process)
@@ -464,7 +461,7 @@ class Store:
             self._take_back(offset)
 
     def _take_back(self, offset: int) -> None:
-        """Free a leased extent; a fresh one may never have been given memory."""
+        """Free a leased extent, and record the holes of a fresh one that was never committed."""
         _process, nbytes, fresh = self.leased.pop(offset)
         if fresh and offset < ON_DISK:
             self._fill_holes(offset, nbytes)
@@ -472,7 +469,7 @@ class Store:
         self.free_extent(offset)
 
     def _fill_holes(self, offset: int, nbytes: int) -> None:
-        """All of this extent was committed, or is looked at again."""
+        """Forget the holes in an extent that has been committed or will be scanned again."""
         for at in [at for at in self._holes if offset <= at < offset + nbytes]:
             del self._holes[at]
 
@@ -483,36 +480,36 @@ class Store:
             for offset, nbytes in self._holes.items()
         )
 
-    # -- spilling and restoring, in the thread -----------------------------------------------------
+    # -- spilling and restoring ------------------------------------------------------------------
 
-    def _spill(self, identity: bytes, offset: int, nbytes: int) -> None:
-        self.spilling[identity] = nbytes
+    def _spill(self, object_id: bytes, offset: int, nbytes: int) -> None:
+        self.spilling[object_id] = nbytes
 
         def write() -> Callable[[], None]:
             try:
-                file = self.spill.write(identity, self.segment.readable(offset, nbytes))
+                file = self.spill.write(object_id, self.segment.readable(offset, nbytes))
             except OutOfDiskError as error:
-                failure = error  # The name of an except clause is gone after it.
+                failure = error  # Python unbinds the name after the except clause.
 
                 def failed() -> None:
                     self._disk_is_full(failure)
-                    self.spilling.pop(identity, None)
+                    self.spilling.pop(object_id, None)
 
                 return failed
 
             def done() -> None:
                 self.disk_error = None
-                self.spilling.pop(identity, None)
-                if not self.directory.spilled(identity, file):
+                self.spilling.pop(object_id, None)
+                if not self.directory.spilled(object_id, file):
                     self.spill.delete(file)
 
             return done
 
         self._submit(write)
 
-    def restore(self, identity: bytes, now: float, failed: Callable[[Exception], None]) -> None:
-        """Bring a spilled object back into memory, then tell those who wait."""
-        entry = self.directory.entries.get(identity)
+    def restore(self, object_id: bytes, now: float, failed: Callable[[Exception], None]) -> None:
+        """Read a spilled object back into memory, and then notify its waiters."""
+        entry = self.directory.entries.get(object_id)
         if entry is None or entry.file is None:
             return
         file, nbytes = entry.file, entry.nbytes
@@ -538,7 +535,7 @@ class Store:
 
                 def done() -> None:
                     self.restores += 1
-                    if not self.directory.restored(identity, extent.offset):
+                    if not self.directory.restored(object_id, extent.offset):
                         self._free(extent.offset)
 
                 return done
@@ -560,7 +557,7 @@ class Store:
         self._thread.run(run)
 
     def settle(self) -> None:
-        """Apply what the thread has finished (called by the node after a wake)."""
+        """Apply the results of the spill thread. The node calls this in each loop iteration."""
         while self._done:
             self._done.popleft()()
         # No timer is needed: a request for memory or for statistics wakes the node.
@@ -568,10 +565,9 @@ class Store:
             self._poll_retained_at = time.monotonic() + _RETAINED_POLL_S
             self._poll_retained(*self._retained)
 
-    # -- for people, tests and the end -------------------------------------------------------------
+    # -- statistics and shutdown -----------------------------------------------------------------
 
     def statistics(self) -> dict[str, Any]:
-        """Return sizes for status and metrics."""
         self._poll_retained(*self._retained)
         return {
             "capacity_bytes": self.segment.capacity_bytes,
@@ -583,17 +579,17 @@ class Store:
         }
 
     def close(self) -> None:
-        """Stop the thread, delete spill files, unmap."""
+        """Stop the threads, delete the spill files and unmap the segment."""
         self._thread.close()
         self.segment.stop_prefault()
         self.spill.close()
         self.segment.close()
 
 
-def _add(pinned: dict[bytes, list[bytes]], identity: bytes, entry: Entry) -> None:
-    """Note whom to ask about an object."""
+def _add(pinned: dict[bytes, list[bytes]], object_id: bytes, entry: Entry) -> None:
+    """Add an object to the unpin request of each process that has it pinned."""
     for process in sorted(entry.pinned):
-        pinned.setdefault(process, []).append(identity)
+        pinned.setdefault(process, []).append(object_id)
 
 
 def _spares_max(nbytes: int) -> int:

@@ -1,9 +1,4 @@
-"""What the object directory commands, and what it keeps of one shared object.
-
-What    The vocabulary of directory.py. Some commands are for this node's processes and memory,
-        the others for other nodes and for the bulk thread.
-Never   changes anything but a single entry, or commands.
-"""
+"""The entries of the object directory, and the commands that it emits."""
 
 from __future__ import annotations
 
@@ -14,23 +9,24 @@ from zray.protocol import outcome
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId
 
 LINEAGE: ProcessId = b"lineage\0"
-"""Holds, as if it were a process, what lost objects can't be made again without."""
+"""The internal holder of the inputs that lineage reconstruction needs."""
 TAKEOVER: ProcessId = b"takeover"
-"""Holds in this way the objects of a dead home until all nodes have said what they hold of them."""
+"""The internal holder of a dead or draining node's objects, until its failover is complete."""
 ESTATE: ProcessId = b"estate\0\0"
-"""Holds in this way what actors whose node is lost need in their next lives."""
+"""The internal holder of the objects that actors need in order to restart."""
 COPIES: ProcessId = b"copies\0\0"
-"""Waits, as if it were a process, for values that are to be at two nodes."""
+"""The internal waiter for the replicas that this node is pulling."""
 
 _SOURCES_MAX = 8
-"""Nodes named to who asks: some to share the work, and one more round trip if all have died."""
+"""The maximum number of sources in a reply: enough to share the load. If all have died, the
+requester pays one more round trip."""
 
-# -- on this node ----------------------------------------------------------------------------------
+# -- local commands ------------------------------------------------------------------------------
 
 
 @define
 class Locate:
-    """Tell a process the outcome of an object."""
+    """Send a process the outcome of an object."""
 
     process: ProcessId
     object: ObjectId
@@ -39,7 +35,7 @@ class Locate:
 
 @define
 class LocateTicket:
-    """Stamp the Locate commands for a process from here on with this ticket of its LOCATE."""
+    """Stamp the following Locate commands for a process with the ticket of its latest LOCATE."""
 
     process: ProcessId
     ticket: int
@@ -47,14 +43,14 @@ class LocateTicket:
 
 @define
 class FreeExtent:
-    """Nobody can read this extent any more."""
+    """Free an extent that no process can read any more."""
 
     offset: int
 
 
 @define
 class DeleteSpilled:
-    """Nobody needs this spilled copy."""
+    """Delete a spill file."""
 
     object: ObjectId
     file: Any
@@ -62,14 +58,14 @@ class DeleteSpilled:
 
 @define
 class Restore:
-    """Somebody waits for a spilled object: bring it back into memory."""
+    """Read a spilled object back into memory."""
 
     object: ObjectId
 
 
 @define
 class LeftBehind:
-    """Tell a process what was made for it by somebody who has died."""
+    """Send an owner the list of results that a dead producer stored for it."""
 
     owner: ProcessId
     objects: list[ObjectId]
@@ -77,19 +73,19 @@ class LeftBehind:
 
 @define
 class Unreferenced:
-    """No handle of this actor is left."""
+    """Report that the last handle of an actor was released."""
 
     actor: ObjectId
 
 
 @define
 class Reconstruct:
-    """Lost objects are asked for, or their origins changed: go on with that."""
+    """Call Reconstruction.advance(), because objects were requested or lineage has changed."""
 
 
 @define
 class RunAgain:
-    """Run tasks [low, high) of a batch once more, for returns below `returns` that were lost."""
+    """Run tasks [low, high) of a batch again, to recreate their first `returns` results."""
 
     batch: Any
     low: int
@@ -97,19 +93,19 @@ class RunAgain:
     returns: int
 
 
-# -- between nodes ---------------------------------------------------------------------------------
+# -- commands that involve other nodes -----------------------------------------------------------
 
 
 @define
 class HoldAt:
-    """A foreign object is held here from now on: its home must know."""
+    """Add this node's reference to a foreign object at its owner node."""
 
     object: ObjectId
 
 
 @define
 class ReleaseAt:
-    """Give up this node's hold of an object at another node."""
+    """Release this node's reference to an object at another node."""
 
     node: NodeId
     object: ObjectId
@@ -117,7 +113,7 @@ class ReleaseAt:
 
 @define
 class LocateAt:
-    """Somebody waits for a foreign object: ask its home."""
+    """Ask the owner node for the location of a foreign object."""
 
     object: ObjectId
     purpose: int
@@ -125,7 +121,7 @@ class LocateAt:
 
 @define
 class StoredHere:
-    """An object of another node's process lies here; nbytes -1: only what it contains does."""
+    """Tell an owner node that its object is stored here; nbytes is -1 for nested refs only."""
 
     object: ObjectId
     nbytes: int
@@ -134,14 +130,14 @@ class StoredHere:
 
 @define
 class CopyGone:
-    """The copy of a foreign object that its home may believe to be here is not: tell it."""
+    """Tell an owner node that this node has no copy of an object."""
 
     object: ObjectId
 
 
 @define
 class Found:
-    """Answer another node's LOCATE: an outcome, or where the value lies."""
+    """Reply to another node's LOCATE_REMOTE with an outcome or with the sources of the value."""
 
     node: NodeId
     object: ObjectId
@@ -152,16 +148,16 @@ class Found:
 
 @define
 class EntrustTo:
-    """Have a node keep an object as well."""
+    """Ask a node to keep a replica of an object."""
 
     node: NodeId
     row: tuple[ObjectId, list[ObjectId], bytes | None]
-    """The object, what its value contains, and that where it is small."""
+    """(object, nested references, inline outcome or None)."""
 
 
 @define
 class TellEntrusted:
-    """Tell a node that what it has entrusted to us is here."""
+    """Tell a node that the replica it asked for is here."""
 
     node: NodeId
     object: ObjectId
@@ -169,7 +165,7 @@ class TellEntrusted:
 
 @define
 class Copied:
-    """All that an actor has named up to this question is at two nodes."""
+    """Report that the objects of an actor's requests up to this one are on two nodes."""
 
     actor: ActorId
     question: int
@@ -177,7 +173,7 @@ class Copied:
 
 @define
 class Pull:
-    """Bring an object here from nodes that have it, or are about to; again: it is urgent now."""
+    """Pull an object from these sources. A repeated command raises the pull's priority."""
 
     object: ObjectId
     nbytes: int
@@ -187,14 +183,14 @@ class Pull:
 
 @define
 class CancelPull:
-    """Nobody waits for an object that is on its way here."""
+    """Cancel the pull of an object that is no longer needed."""
 
     object: ObjectId
 
 
 @define
 class Serve:
-    """Answer the bulk thread: an object lies here, and may be sent to others."""
+    """Tell the transfer thread where an object is, so that it can send it."""
 
     object: ObjectId
     offset: int
@@ -203,7 +199,7 @@ class Serve:
 
 @define
 class Absent:
-    """Answer the bulk thread: an object cannot be sent from here."""
+    """Tell the transfer thread that this node cannot send an object."""
 
     object: ObjectId
 
@@ -235,7 +231,7 @@ Command = (
 
 
 class Entry:
-    """One shared object."""
+    """The directory's entry for one object."""
 
     __slots__ = (
         "asked",
@@ -267,76 +263,77 @@ class Entry:
         self.nbytes = 0
         self.file: Any = None
         self.holders: dict[bytes, int] = {}
-        """Units by process or node (8 bytes) or containing object (16 bytes); never zero."""
+        """The nonzero reference count of each process or node (8-byte id) or object (16-byte
+        id)."""
         self.contained: list[ObjectId] = []
         self.pinned: set[ProcessId] = set()
         self.waiters: dict[ProcessId, int] = {}
-        """Processes, other nodes, and this node itself where its bulk thread waits; each with the
-        most urgent purpose (zray/protocol/purposes.py) that it has asked for."""
+        """The most urgent Purpose of each waiter. A waiter is a process, another node, or this node
+        itself on behalf of its transfer thread."""
         self.is_actor = False
         self.known = False
-        """Whether its owner has told of it, or who made it: a hold alone brings nothing back."""
+        """Whether the owner or a producer has announced it. A reference alone revives no object."""
         self.restoring = False
         self.registered: ProcessId | None = None
-        """The owner, while it has not given up what was made for it: one hold, however often a
-        task was run to make it. A crash may lose word of one execution and not of another."""
+        """The owner, until it releases the result that was stored for it. This counts as one
+        reference however often the task ran, because a crash may lose the report of any run."""
         self.maker: ProcessId | NodeId | None = None
-        """Who made it for its owner, at last; where that was on another node: that node."""
+        """The worker that last produced the value or, if that worker is remote, its node."""
         self.copies: list[int] = []
-        """Extents that second executions wrote: somebody may have been told of one of them."""
+        """The extents of duplicate executions. A process may have been told of any of them."""
         self.held_at_home = False
-        """Of a foreign object: its home counts this node as a holder."""
+        """For a foreign object: whether its owner node counts this node as a holder."""
         self.asked: int | None = None
-        """Of a foreign object: for which purpose its home was asked and has not answered."""
+        """For a foreign object: the purpose of the pending LOCATE_REMOTE, if there is one."""
         self.kept_at: dict[NodeId, bool] = {}
-        """Nodes that keep it, or (False) only what it contains, until we give it up."""
+        """The nodes that keep the value (True) or only its nested references (False) until this
+        node releases them."""
         self.places: dict[NodeId, None] = {}
-        """Other nodes that have its value or are about to, in the order in which we heard of it:
-        all that its home knows of, or what the home has named to us."""
+        """The other nodes that have the value or are pulling it, oldest first. An owner node knows
+        all of them, and another node knows those that the owner node has named."""
         self.pulling: int | None = None
-        """For which purpose it is on its way here."""
+        """The purpose of the pull in progress, if there is one."""
         self.failures = 0
-        """Pulls in a row that came to nothing."""
+        """The number of consecutive failed pulls."""
         self.unserved = 0
-        """Of an object at home here: how often other nodes did not get it, or dropped it, since one
-        of them has said that it keeps it."""
+        """For an owned object: the number of COPY_DROPPED messages since the last STORED_AT."""
 
     def awaits(self, process: ProcessId, purpose: int) -> None:
-        """Have a process told when there is a value, as urgently as it needs it."""
+        """Add a waiter, or raise the urgency of an existing one."""
         self.waiters[process] = min(purpose, self.waiters.get(process, purpose))
 
     def counts_handles(self) -> None:
-        """Count the handles of an actor, which is told of the last one's end."""
+        """Make this the entry of an actor, which counts its handles."""
         self.is_actor, self.known, self.outcome = True, True, b"\0"
 
-    def sources_for(self, node: NodeId, own: NodeId) -> tuple[NodeId, ...]:
-        """Return who has the value or is about to: those that are sure to have it come first."""
-        is_here = self.offset >= 0 or self.file is not None
-        others = [place for place in self.places if place != node]
-        sure = [place for place in others if self.kept_at.get(place)]
-        late = [place for place in others if not self.kept_at.get(place)]
-        first = [own, *sure] if is_here else sure
-        return tuple((first + late[-_SOURCES_MAX:])[:_SOURCES_MAX])
+    def sources_for(self, node: NodeId, local_node: NodeId) -> tuple[NodeId, ...]:
+        """Return the sources for a node's pull: primary copies first, then recent pullers."""
+        is_local = self.offset >= 0 or self.file is not None
+        others = [location for location in self.places if location != node]
+        primaries = [location for location in others if self.kept_at.get(location)]
+        secondaries = [location for location in others if not self.kept_at.get(location)]
+        first = [local_node, *primaries] if is_local else primaries
+        return tuple((first + secondaries[-_SOURCES_MAX:])[:_SOURCES_MAX])
 
     def check(self, name: str) -> None:
-        """Raise AssertionError where it contradicts itself."""
+        """Raise AssertionError if the entry is inconsistent."""
         assert self.holders or self.waiters or self.registered, f"{name} is loose"
-        assert self.known or not self.waiters, "somebody waits for news of nothing"
+        assert self.known or not self.waiters, "an unknown object has waiters"
         assert 0 not in self.holders.values()
-        assert self.pulling is None or self.offset < 0, "what is here is pulled"
+        assert self.pulling is None or self.offset < 0, "a local object is being pulled"
 
     @property
     def is_away(self) -> bool:
-        """Whether it has to be brought into memory first, from disk or from another node."""
+        """Return whether the value must be restored or pulled before it can be read."""
         return self.offset < 0 and (self.file is not None or bool(self.places))
 
     @property
     def is_elsewhere(self) -> bool:
-        """Whether it has a value that is not here, in memory or on disk."""
-        is_here = self.offset >= 0 or self.file is not None
-        return self.outcome == outcome.ELSEWHERE_OUTCOME and not is_here
+        """Return whether the value exists but is neither in local memory nor on the local disk."""
+        is_local = self.offset >= 0 or self.file is not None
+        return self.outcome == outcome.ELSEWHERE_OUTCOME and not is_local
 
     @property
     def is_lost(self) -> bool:
-        """Whether nobody that we know of has its value any more, and it is not on its way here."""
+        """Return whether the value has no known location and is not being pulled."""
         return self.is_elsewhere and not self.places and self.pulling is None

@@ -1,15 +1,14 @@
-"""Objects on their way between nodes, in chunks.
+"""Chunked transfer of objects between nodes.
 
-What    A machine decides who sends which chunk to whom; a thread moves bytes between shared memory
-        and sockets, so that the node's loop never waits for them.
-Never   knows who refers to an object.
+A state machine decides which chunks to request and to send. A dedicated thread moves the bytes
+between shared memory and the sockets, so the node's event loop never waits for them.
 
 Files (P = pure state machine, S = does I/O):
 
-    manager.py       P  both sides together
-    pull_manager.py  P  the pulling side: which chunk is asked from whom
-    push_manager.py  P  the serving side: who is sent which chunk
-    copies.py        P  an object in this node's memory, and who reads it from elsewhere
-    commands.py      P  what the machine commands
-    io_thread.py     S  the thread
+    manager.py       P  The transfer manager, which combines the two sides.
+    pull_manager.py  P  The receiving side: admission, choice of sources, and credits.
+    push_manager.py  P  The sending side: fair scheduling of chunks among readers.
+    copies.py        P  Local copies of objects, and their remote readers.
+    commands.py      P  The commands that the transfer manager emits.
+    io_thread.py     S  The transfer thread and the node's interface to it.
 """

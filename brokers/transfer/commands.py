@@ -1,9 +1,4 @@
-"""What the transfer machine commands.
-
-What    The vocabulary of manager.py. Some commands are for the node's loop (memory, the
-        directory, those who wait), the others for the bulk thread (sockets).
-Never   has behaviour.
-"""
+"""The commands that the transfer manager emits, for the node and for the transfer thread."""
 
 from __future__ import annotations
 
@@ -13,7 +8,7 @@ from zray.protocol.purposes import Purpose
 from zray.protocol.transfer_messages import Message
 
 Peer = bytes
-"""A node's bulk socket: its routing id, another one after every restart of the node."""
+"""The routing id of a node's bulk socket, which changes when the node restarts."""
 
 
 # -- for the node --------------------------------------------------------------------------------
@@ -21,7 +16,7 @@ Peer = bytes
 
 @define
 class Allocate:
-    """A pull needs an extent: answer with allocated(pull, ...) or refused(pull, ...)."""
+    """Allocate an extent for a pull, and reply with allocated() or refused()."""
 
     pull: int
     object: ObjectId
@@ -31,20 +26,18 @@ class Allocate:
 
 @define
 class FreeExtent:
-    """Nobody reads or writes this extent of a pull that came to nothing."""
+    """Free the extent of a failed pull, which is no longer read or written."""
 
     offset: int
 
 
 @define
 class Arrived:
-    """The object is complete in its extent, which is the node's from now on.
+    """The object is complete, and its extent now belongs to the node.
 
     Attributes:
-        object: which.
-        offset: where its extent begins, in bytes.
-        nbytes: its length.
-        pinned: chunks of it are being sent on; the extent must stay until Unpin names the object.
+        pinned: whether chunks are being forwarded from the extent. If so, the node must keep it
+            pinned until Unpin.
     """
 
     object: ObjectId
@@ -55,7 +48,7 @@ class Arrived:
 
 @define
 class Failed:
-    """The pull is over without the object; `reason` is a sentence for people."""
+    """The pull has failed. `reason` is shown to the user."""
 
     object: ObjectId
     reason: str
@@ -63,7 +56,7 @@ class Failed:
 
 @define
 class Locate:
-    """Another node asks for this object: pin it, answer located(...), or answer absent(...)."""
+    """Another node wants this object: pin it and call located(), or call absent()."""
 
     object: ObjectId
     nbytes: int
@@ -71,18 +64,18 @@ class Locate:
 
 @define
 class Unpin:
-    """An object that was located, or arrived pinned, is no longer served."""
+    """Release the pin from located() or Arrived, because the object is no longer being sent."""
 
     object: ObjectId
     offset: int
 
 
-# -- for the bulk thread -------------------------------------------------------------------------
+# -- for the transfer thread ---------------------------------------------------------------------
 
 
 @define
 class Send:
-    """A message without bytes behind it."""
+    """Send a message without a payload."""
 
     peer: Peer
     message: Message
@@ -90,7 +83,7 @@ class Send:
 
 @define
 class SendChunk:
-    """Bytes [offset, offset + nbytes) of the segment; sent(serial) when ZeroMQ has let them go."""
+    """Send a range of the segment, and call sent(serial) when ZeroMQ has released it."""
 
     peer: Peer
     pull: int

@@ -1,9 +1,4 @@
-"""Copies of objects in this node's memory, and who reads them from elsewhere.
-
-What    A Copy is complete or on its way in: both sides of the transfer machine know it. A Reader
-        is a pull of another node.
-Never   decides.
-"""
+"""The local copies of objects that are being transferred, and their remote readers."""
 
 from __future__ import annotations
 
@@ -15,29 +10,29 @@ from .commands import Peer
 
 
 class Copy:
-    """An object in this node's segment, complete or on its way in."""
+    """An object in this node's segment, either complete or still being pulled."""
 
     __slots__ = ("closed", "count", "nbytes", "object", "offset", "present", "readers", "sending")
 
     def __init__(
-        self, identity: ObjectId, offset: int, nbytes: int, count: int, *, complete: bool
+        self, object_id: ObjectId, offset: int, nbytes: int, count: int, *, complete: bool
     ) -> None:
-        self.object = identity
+        self.object = object_id
         self.offset = offset
         self.nbytes = nbytes
         self.count = count
         self.present: set[int] | None = None if complete else set()
-        """Chunks that are there; None: all of them."""
+        """The chunks that have arrived, or None if the copy is complete."""
         self.readers: dict[tuple[Peer, int], Reader] = {}
-        """Pulls of other nodes that read it."""
+        """The pulls of other nodes that read this copy."""
         self.sending = 0
-        """Chunks of it that ZeroMQ still reads."""
+        """The number of its chunks that ZeroMQ has not released yet."""
         self.closed = False
-        """Its pull came to nothing: the extent is free as soon as nothing is sent from it."""
+        """Whether its pull has failed. The extent is freed once no chunk is being sent."""
 
 
 class Reader:
-    """A pull of another node."""
+    """The sending side's state for one pull of another node."""
 
     __slots__ = (
         "copy",
@@ -53,18 +48,18 @@ class Reader:
         "told",
     )
 
-    def __init__(self, peer: Peer, ask: Ask) -> None:
+    def __init__(self, peer: Peer, request: Ask) -> None:
         self.peer = peer
-        self.number = ask.pull
-        self.object = ask.object
-        self.nbytes = ask.nbytes
-        self.priority = Purpose(ask.priority)
+        self.number = request.pull
+        self.object = request.object
+        self.nbytes = request.nbytes
+        self.priority = Purpose(request.priority)
         self.copy: Copy | None = None
-        """None: the node is looking for it, or it waits here for memory."""
+        """None while the node is locating the object, or while its own pull waits for memory."""
         self.queue: dict[int, None] = {}
-        """Chunks to send, in order."""
+        """The chunks to send, in order."""
         self.told = False
-        """Whether the reader was told what is here: then it must hear of all that comes."""
+        """Whether the reader was sent a HAVE. If so, it must be notified of every new chunk."""
         self.gained: list[int] = []
         self.refused: list[int] = []
         self.heard_at = 0.0

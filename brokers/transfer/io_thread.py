@@ -1,18 +1,9 @@
-"""The bulk thread: chunks between this node's segment and the bulk ports of other nodes.
+"""The transfer thread, which moves chunks between the segment and other nodes' bulk ports.
 
-What    Bulk is what the node's loop holds: wants and answers go in through a queue, events come
-        out through another, and an eventfd tells either side to look. Behind it a thread with
-        its own sockets runs the transfer machine, and does what it commands.
-Never   allocates or frees memory, or knows the directory: it asks the node. Never reads a byte of
-        an object.
-
-The node performs what events() returns:
-    Allocate    answer allocated(...) or refused(...) with the number of the pull
-    FreeExtent  the extent of an Allocate is free again
-    Arrived     the extent holds the object now; if `pinned`, that is one pin of it
-    Failed      the pull is over without the object
-    Locate      answer located(...), which is one pin of it, or absent(...)
-    Unpin       give one pin back
+The thread has its own sockets, runs the transfer manager and performs its commands. The node's
+event loop uses it through TransferThread: requests go in through one queue, events come out through
+another, and an eventfd wakes the other side. The thread never allocates or frees extents itself.
+The node must handle each event that events() returns, as commands.py describes.
 """
 
 from __future__ import annotations
@@ -45,54 +36,53 @@ _RELEASE_TIMEOUT_S = 1.0
 
 @dataclass(slots=True)
 class _Wanted:
-    """A want whose end the node has not heard of."""
+    """A requested pull whose result the node has not received yet."""
 
     cancelled: bool = False
     again: tuple[int, list[Peer], Purpose] | None = None
-    """It was wanted once more after the cancel."""
+    """The arguments of a new request that was made after the cancellation."""
 
 
 @dataclass(slots=True)
 class _Queues:
-    """What the two threads hand to each other. Appending to a deque is one step under the GIL."""
+    """The state that the two threads share. Appending to a deque is atomic under the GIL."""
 
     orders: deque[Callable[[], object]] = field(default_factory=deque)
     events: deque[NodeCommand] = field(default_factory=deque)
     released: deque[int] = field(default_factory=deque)
-    """Serials of chunks that ZeroMQ has let go of."""
+    """The serial numbers of the chunks that ZeroMQ has released."""
     wake: Wake = field(default_factory=Wake)
     sleeping: bool = False
     closing: bool = False
     failure: BaseException | None = None
 
     def rouse(self) -> None:
-        """End the bulk thread's sleep; free of cost while it is awake."""
+        """Wake the transfer thread. This costs no system call if it is awake."""
         if self.sleeping:
             self.wake.set()
 
 
 class Bulk:
-    """What the node's loop holds of the bulk thread; one thread may call it.
+    """The node's interface to the transfer thread. Only one thread may use it.
 
     Args:
-        segment: the node's memory, written to and read from by the bulk thread.
-        own: this node's name among bulk peers, another one after each restart: 1 to 255 bytes.
-        budget_bytes: sum of the lengths of objects that are pulled at a time.
-        wake: called from the bulk thread when events() has something.
-        keys: the members; None only on loopback.
-        host: IP address to bind, or "localhost".
-        port: 0: one that is free.
-        role: whose key to show.
+        name: this node's name among bulk peers, 1 to 255 bytes, different after each restart.
+        keys: the cluster's keys. None is allowed only on loopback.
+        budget_bytes: the limit on the total size of the objects that are pulled at once.
+        wake: called from the transfer thread when events() has something to return.
+        host: the IP address to bind, or "localhost".
+        port: the port to bind, or 0 for any free one.
+        role: the role whose key this node presents.
 
     Raises:
         OSError: the address cannot be bound.
-        SecurityError: others than this machine could reach it without keys.
+        SecurityError: other hosts could reach the address, and there are no keys.
     """
 
     def __init__(
         self,
         segment: Segment,
-        own: Peer,
+        name: Peer,
         keys: ClusterKeys | None = None,
         *,
         budget_bytes: int,
@@ -101,139 +91,136 @@ class Bulk:
         port: int = 0,
         role: Role = Role.NODE,
     ) -> None:
-        self.own = own
-        link = BulkLink(own, keys, host=host, port=port, role=role)
+        self.own = name
+        link = BulkLink(name, keys, host=host, port=port, role=role)
         self.endpoint, self.port = link.endpoint, link.port
-        """Where other nodes connect to, with the port that was chosen."""
+        """The address that other nodes connect to, with the actual port."""
         self._queues = _Queues()
         self._wanted: dict[ObjectId, _Wanted] = {}
-        self._loop = _Loop(self._queues, link, Transfer(own, budget_bytes), segment, wake)
+        self._loop = _Loop(self._queues, link, Transfer(name, budget_bytes), segment, wake)
         self._thread = threading.Thread(target=self._loop.run, name="zray-bulk", daemon=True)
         self._thread.start()
 
-    def _order(self, order: Callable[[], object]) -> None:
-        self._queues.orders.append(order)
+    def _order(self, job: Callable[[], object]) -> None:
+        self._queues.orders.append(job)
         self._queues.rouse()
 
-    # -- nodes -----------------------------------------------------------------------------------
+    # -- peers -----------------------------------------------------------------------------------
 
     def connect(
         self, peer: Peer, endpoint: str, server_key: bytes = b"", *, is_source: bool = True
     ) -> None:
-        """A node has joined: what it asks for is answered, and it can be a source.
+        """Connect to a node that has joined, so that it can request chunks and be a source.
 
         Args:
             peer: its name among bulk peers.
-            endpoint: of its bulk port.
-            server_key: a public key (Z85) of it, where the cluster has keys.
-            is_source: False: no chunk is taken from it, asked for or not.
+            server_key: its public key (Z85), if the cluster has keys.
+            is_source: if False, no chunk is accepted from the node, even a requested one.
         """
-        # One order: between two of them a chunk could come, and would be taken.
+        # This must be one job: a chunk that arrived between two jobs would be accepted.
         self._order(lambda: self._loop.connect(peer, endpoint, server_key, is_source=is_source))
 
     def sweep(self) -> None:
-        """Cut who has no right to be connected, or sends without end. Some times a second."""
+        """Close unauthorized or flooding connections. Call this a few times a second."""
         if self._loop.link.has_connections:
             self._order(self._loop.sweep)
 
     def disconnect(self, peer: Peer) -> None:
-        """A node is dead or has left: it is asked no more, what it says is not heard."""
+        """Stop sending to and receiving from a node that has died or left."""
         self._order(lambda: self._loop.disconnect(peer))
 
     # -- pulling ---------------------------------------------------------------------------------
 
     def want(
-        self, identity: ObjectId, nbytes: int, sources: Iterable[Peer], priority: Purpose
+        self, object_id: ObjectId, nbytes: int, sources: Iterable[Peer], priority: Purpose
     ) -> None:
-        """Pull an object; it ends in one Arrived or Failed, however often it is wanted till then.
+        """Pull an object. Repeated calls share one pull, which ends in one Arrived or Failed.
 
         Args:
-            identity: the object, 16 bytes.
-            nbytes: its length, at least 1.
-            sources: nodes that have it or are pulling it, connected before; a later call adds more.
-            priority: why; a later call may raise it.
+            nbytes: the size of the object, at least 1.
+            sources: connected nodes that have the object or are pulling it. Later calls add more.
+            priority: the purpose of the pull. A later call may raise it.
         """
         peers = list(sources)
-        wanted = self._wanted.get(identity)
-        if wanted is None:
-            self._wanted[identity] = _Wanted()
-            self._order(lambda: self._loop.want(identity, nbytes, peers, priority, first=True))
-        elif not wanted.cancelled:
-            self._order(lambda: self._loop.want(identity, nbytes, peers, priority, first=False))
-        elif wanted.again is None:
-            wanted.again = nbytes, peers, priority
+        request = self._wanted.get(object_id)
+        if request is None:
+            self._wanted[object_id] = _Wanted()
+            self._order(lambda: self._loop.want(object_id, nbytes, peers, priority, first=True))
+        elif not request.cancelled:
+            self._order(lambda: self._loop.want(object_id, nbytes, peers, priority, first=False))
+        elif request.again is None:
+            request.again = nbytes, peers, priority
         else:
-            _, known, before = wanted.again
-            wanted.again = nbytes, [*known, *peers], min(before, priority)
+            _, known, before = request.again
+            request.again = nbytes, [*known, *peers], min(before, priority)
 
-    def cancel(self, identity: ObjectId) -> None:
-        """Nobody waits for it: it ends as Failed, or as Arrived where that was on its way."""
-        wanted = self._wanted.get(identity)
-        if wanted is None:
+    def cancel(self, object_id: ObjectId) -> None:
+        """Cancel a pull. It ends in Failed, or in Arrived if it had already completed."""
+        request = self._wanted.get(object_id)
+        if request is None:
             return
-        wanted.again = None
-        if not wanted.cancelled:
-            wanted.cancelled = True
-            self._order(lambda: self._loop.transfer.cancel(identity))
+        request.again = None
+        if not request.cancelled:
+            request.cancelled = True
+            self._order(lambda: self._loop.transfer.cancel(object_id))
 
     def allocated(self, pull: int, offset: int, *, fresh: bool) -> None:
-        """Answer Allocate; `fresh` as the allocator said: then each chunk commits its pages."""
+        """Reply to Allocate. If the extent is `fresh`, each chunk commits its pages first."""
         self._order(lambda: self._loop.transfer.allocated(pull, offset, fresh, self._loop.now))
 
     def refused(self, pull: int, reason: str) -> None:
-        """Answer Allocate: there is no room, for this reason."""
+        """Reply to Allocate that there is no space."""
         self._order(lambda: self._loop.transfer.refused(pull, reason))
 
     # -- serving ---------------------------------------------------------------------------------
 
-    def located(self, identity: ObjectId, offset: int, nbytes: int) -> None:
-        """Answer Locate: the object is in this extent and stays there until Unpin."""
-        self._order(lambda: self._loop.transfer.located(identity, offset, nbytes))
+    def located(self, object_id: ObjectId, offset: int, nbytes: int) -> None:
+        """Reply to Locate with the object's extent, which must stay pinned until Unpin."""
+        self._order(lambda: self._loop.transfer.located(object_id, offset, nbytes))
 
-    def absent(self, identity: ObjectId, reason: str) -> None:
-        """Answer Locate: this node can't serve it."""
-        self._order(lambda: self._loop.transfer.absent(identity, reason))
+    def absent(self, object_id: ObjectId, reason: str) -> None:
+        """Reply to Locate that this node cannot send the object."""
+        self._order(lambda: self._loop.transfer.absent(object_id, reason))
 
-    # -- what comes out --------------------------------------------------------------------------
+    # -- events ----------------------------------------------------------------------------------
 
     def events(self) -> list[NodeCommand]:
-        """Return what has happened since the last call, in order.
+        """Return the events since the last call, in order.
 
         Raises:
-            InternalError: the bulk thread has died of a bug; the node can't go on.
+            InternalError: the transfer thread has crashed, so the node cannot continue.
         """
-        found: list[NodeCommand] = []
+        result: list[NodeCommand] = []
         events = self._queues.events
         while events:
             event = events.popleft()
             if isinstance(event, Arrived | Failed) and self._wanted_again(event):
                 continue
-            found.append(event)
+            result.append(event)
         if self._queues.failure is not None:
             text = "".join(traceback.format_exception(self._queues.failure))
-            raise InternalError(f"the bulk thread died:\n{text}")
-        return found
+            raise InternalError(f"the transfer thread died:\n{text}")
+        return result
 
     def _wanted_again(self, event: Arrived | Failed) -> bool:
-        """A cancelled want has ended: begin the one that came after it, unless it is here now."""
-        wanted = self._wanted.pop(event.object)
-        if isinstance(event, Arrived) or wanted.again is None:
+        """End a pull. Restart it and return True if it was cancelled and then requested again."""
+        request = self._wanted.pop(event.object)
+        if isinstance(event, Arrived) or request.again is None:
             return False
-        nbytes, peers, priority = wanted.again
+        nbytes, peers, priority = request.again
         self.want(event.object, nbytes, peers, priority)
         return True
 
     def statistics(self) -> dict[str, Any]:
-        """Return counts for status and metrics."""
         return dict(self._loop.counts) | {"wanted": len(self._wanted)}
 
     @property
     def refused_connections(self) -> dict[str, int]:
-        """Connections and handshakes refused so far, by reason."""
+        """Return the number of rejected connections and handshakes, by reason."""
         return self._loop.link.refused
 
     def close(self) -> None:
-        """Stop the thread; objects that were on their way do not arrive."""
+        """Stop the thread. Pulls in progress are abandoned."""
         queues = self._queues
         queues.closing = True
         queues.wake.set()
@@ -242,7 +229,7 @@ class Bulk:
 
 
 class _Loop:
-    """The bulk thread."""
+    """The event loop of the transfer thread."""
 
     def __init__(
         self,
@@ -259,13 +246,13 @@ class _Loop:
         self.wake_node = wake_node
         self.now = time.monotonic()
         self.no_sources: set[Peer] = set()
-        """Peers that no chunk is taken from."""
+        """The peers from which no chunk is accepted."""
         self.counts = {"received_bytes": 0, "sent_bytes": 0, "refused_messages": 0}
         self._on_its_way = 0
         self._next_tick = 0.0
 
     def run(self) -> None:
-        """Serve until closed."""
+        """Run until closed, and report a crash to the node."""
         try:
             self._serve()
         except BaseException as error:
@@ -285,8 +272,8 @@ class _Loop:
             more = False
             while not queues.closing:
                 self.now = time.monotonic()
-                # The link's descriptors are edge-triggered: they speak again only after the link
-                # has been found empty.
+                # The socket descriptors are edge-triggered: they signal again only after the socket
+                # has been drained.
                 more = self._receive()
                 self._settle()
                 if more:
@@ -301,7 +288,7 @@ class _Loop:
             poller.close()
 
     def _settle(self) -> None:
-        """Take what the other threads have handed over, then do what the machine commands."""
+        """Run the jobs that other threads have queued, then perform the manager's commands."""
         queues = self.queues
         while queues.orders:
             queues.orders.popleft()()
@@ -311,7 +298,7 @@ class _Loop:
         if self.now >= self._next_tick:
             self._next_tick = self.now + TICK_S
             self.transfer.tick(self.now)
-        told = False
+        has_events = False
         for command in self.transfer.take(self.now):
             if isinstance(command, Send):
                 self.link.send(command.peer, pack(command.message))
@@ -319,14 +306,14 @@ class _Loop:
                 self._send_chunk(command)
             else:
                 queues.events.append(command)
-                told = True
-        if told:
+                has_events = True
+        if has_events:
             self.wake_node()
 
-    # -- orders of the node ----------------------------------------------------------------------
+    # -- jobs from the node ----------------------------------------------------------------------
 
     def connect(self, peer: Peer, endpoint: str, server_key: bytes, *, is_source: bool) -> None:
-        """Open the way to a node, unless its keys count no more: then it is about to be lost."""
+        """Connect to a node. If its key has been revoked, the node is about to be lost anyway."""
         if not is_source:
             self.no_sources.add(peer)
         try:
@@ -335,27 +322,26 @@ class _Loop:
             print(f"no bulk connection to {endpoint}: {error}", flush=True)
 
     def sweep(self) -> None:
-        """Enforce the port's limits, and who may be connected."""
-        # The node's own port reads the same folder, and says what is wrong with it.
+        """Enforce the port's limits and its list of authorized keys."""
+        # The node's main port reads the same key directory and reports any error in it.
         with contextlib.suppress(SecurityError):
             self.link.sweep()
 
     def want(
         self,
-        identity: ObjectId,
+        object_id: ObjectId,
         nbytes: int,
         peers: list[Peer],
         priority: Purpose,
         *,
         first: bool,
     ) -> None:
-        """Begin a pull, or add to one that has not ended meanwhile."""
-        if first or self.transfer.is_wanted(identity):
+        """Start a pull, or update one unless it has ended in the meantime."""
+        if first or self.transfer.is_wanted(object_id):
             known = [peer for peer in peers if self.link.knows(peer)]
-            self.transfer.want(identity, nbytes, known, priority, self.now)
+            self.transfer.want(object_id, nbytes, known, priority, self.now)
 
     def disconnect(self, peer: Peer) -> None:
-        """Forget a node."""
         self.transfer.node_died(peer)
         self.link.disconnect(peer)
         self.no_sources.discard(peer)
@@ -369,8 +355,8 @@ class _Loop:
             queues.released.append(serial)
             queues.rouse()
 
-        # The writable mapping, because its page tables are warm from receiving; a view of it that
-        # can't be written through. No other reference to the view is kept: its end is the signal.
+        # Use a read-only view of the writable mapping, whose page tables are warm from receiving.
+        # No other reference to the view may be kept, because its destruction signals the release.
         self._on_its_way += 1
         self.counts["sent_bytes"] += command.nbytes
         header = pack(Chunk(command.pull, command.chunk))
@@ -378,7 +364,7 @@ class _Loop:
         self.link.send_chunk(command.peer, header, view, released)
 
     def _receive(self) -> bool:
-        """Take one message; returns whether there may be more."""
+        """Handle one message. Return whether there may be more."""
         received = self.link.receive()
         if received is None:
             return False
@@ -393,7 +379,7 @@ class _Loop:
         if has_payload:
             self.link.skip()
         if message is None or has_payload or isinstance(message, Chunk):
-            # Of nobody we know, a node that was declared dead among them, or of no sense.
+            # The message is malformed, or its sender is unknown or was declared dead.
             self.counts["refused_messages"] += 1
             return True
         is_source = peer not in self.no_sources and self.link.knows(peer)
@@ -401,12 +387,12 @@ class _Loop:
         return True
 
     def _receive_chunk(self, peer: Peer, message: Chunk) -> None:
-        place = self.transfer.destination(message.pull, message.chunk)
-        if place is None:
+        destination = self.transfer.destination(message.pull, message.chunk)
+        if destination is None:
             self.link.skip()
             self.transfer.chunk(peer, message.pull, message.chunk, self.now)
             return
-        offset, nbytes, fresh = place
+        offset, nbytes, fresh = destination
         if fresh:
             try:
                 self.segment.commit(offset, nbytes)
@@ -414,20 +400,20 @@ class _Loop:
                 self.link.skip()
                 self.transfer.unwritable(message.pull, str(error))
                 return
-        got = self.link.receive_into(self.segment.writable(offset, nbytes))
-        if got != nbytes:
+        received_bytes = self.link.receive_into(self.segment.writable(offset, nbytes))
+        if received_bytes != nbytes:
             self.counts["refused_messages"] += 1
-            reason = f"it sent {got} bytes for a chunk of {nbytes}"
+            reason = f"it sent {received_bytes} bytes for a chunk of {nbytes}"
             self.transfer.broken(peer, message.pull, reason)
             return
         self.counts["received_bytes"] += nbytes
         self.transfer.chunk(peer, message.pull, message.chunk, self.now)
 
     def _await_releases(self) -> None:
-        """Wait until nobody reads the segment: the node unmaps it next."""
+        """Wait until ZeroMQ has released all chunks, because the node unmaps the segment next."""
         queues = self.queues
         deadline = time.monotonic() + _RELEASE_TIMEOUT_S
-        queues.sleeping = True  # Each release ends the poll from here on.
+        queues.sleeping = True  # From here on, each release wakes the poll.
         poller = new_poller()
         poller.register(queues.wake.fileno(), READABLE)
         try:

@@ -1,14 +1,37 @@
-"""Objects between nodes: the machine that asks for chunks, and that sends them to who asks.
+"""The transfer manager: chunked pull transfer of objects, with credit-based backpressure.
 
-What    The two sides of one node, joined: pull_manager.py asks, push_manager.py answers. A
-        node that pulls an object serves the chunks it has, so a broadcast is a pipeline: every
-        node is a source for the others before it has the whole.
-Never   touches memory, sockets or the clock.
+A large object must reach many nodes without delaying control messages, overrunning the receiver, or
+making its first holder send it once for each receiver. Objects therefore move in 1 MiB chunks over
+a separate bulk port, and only on the receiver's request. pull_manager.py is the receiving side and
+push_manager.py the sending side. Both are pure state machines.
 
-Every want ends in exactly one Arrived or Failed. Every extent that was allocated for one is the
-node's by Arrived, or comes back by FreeExtent when ZeroMQ has let go of it. What the node
-answers to Locate is pinned until Unpin. The directory of the object's home gives the sources:
-at least one complete holder, and beside it any that are on their way to be one.
+A pull goes through these steps:
+
+1. Request. The owner node supplies the sources: at least one with a complete copy, and any that are
+   still pulling. All requests for one object share one pull.
+2. Admission. Pulls start in order of priority (get, argument, prefetch) within a memory budget. A
+   get or an argument preempts prefetches, which start over later.
+3. Allocation. The node provides an extent, and chunks are received directly into it.
+4. Transfer. The puller requests chunks (ASK) from several sources in parallel.
+
+Backpressure. Each source has a window of 8 MiB of credit, shared by all pulls. A request uses
+credit, and the chunk's arrival returns it, so a slow receiver or a slow source limits only its own
+traffic. The sender, in turn, hands ZeroMQ at most 4 MiB for each node, and serves the nodes
+round-robin.
+
+Broadcast. As in BitTorrent, a node serves the chunks that it has while it is still pulling, and
+announces new ones (HAVE). Pullers request chunks in different orders, and prefer each other to a
+complete source. The first holder therefore sends the object little more than once.
+
+Invariants. Every pull ends in exactly one Arrived or Failed. Its extent either passes to the node
+with Arrived, or is returned with FreeExtent after ZeroMQ has released it. An extent that the node
+supplies for Locate stays pinned until Unpin. A chunk that has arrived is never written again,
+because it may be being forwarded.
+
+Failures. If a source dies, refuses or sends a bad chunk, only its outstanding chunks are requested
+from the others. A silent source is asked again every 2 s, and dropped after five retries. A pull
+fails when no source is left or no chunk has arrived for too long, and the object directory then
+decides whether to retry it.
 """
 
 from __future__ import annotations
@@ -24,99 +47,92 @@ from .pull_manager import WINDOW_BYTES, Pulls
 from .push_manager import Serving
 
 TICK_S = 0.5
-"""tick() is due this often while anything is pulled or served."""
+"""The interval at which tick() must be called while a transfer is in progress."""
 
 
 class Transfer:
-    """All transfers of one node.
+    """All transfers of one node. Times are in seconds of a monotonic clock.
 
     Args:
-        own: this node's name among its peers.
-        budget_bytes: sum of the lengths of the objects that are pulled at a time; one that is
-            larger is pulled alone.
-        window_bytes: what may be asked of one source and not be here yet.
+        name: this node's name among bulk peers.
+        budget_bytes: the limit on the total size of the objects that are pulled at once. A larger
+            object is pulled alone.
+        window_bytes: the limit on the outstanding requests to one source.
     """
 
-    def __init__(self, own: Peer, budget_bytes: int, *, window_bytes: int = WINDOW_BYTES) -> None:
+    def __init__(self, name: Peer, budget_bytes: int, *, window_bytes: int = WINDOW_BYTES) -> None:
         self._commands: list[Command] = []
         emit = self._commands.append
         self.serving = Serving(emit, self.is_wanted)
-        self.pulls = Pulls(own, budget_bytes, window_bytes, emit=emit, serving=self.serving)
+        self.pulls = Pulls(name, budget_bytes, window_bytes, emit=emit, serving=self.serving)
 
     @property
     def idle(self) -> bool:
-        """Whether nothing depends on the time: tick() may be left out."""
+        """Return whether no timeout is pending, so that tick() may be skipped."""
         return not self.pulls.by_number and not self.serving.readers
 
-    def is_wanted(self, identity: ObjectId) -> bool:
-        """Return whether this object is being pulled, or waits to be."""
-        return identity in self.pulls.by_object
+    def is_wanted(self, object_id: ObjectId) -> bool:
+        """Return whether this object is being pulled or is queued for a pull."""
+        return object_id in self.pulls.by_object
 
     def take(self, now: float) -> list[Command]:
-        """Return what is to be done, in order; to be called after every batch of events.
-
-        Args:
-            now: seconds of a monotonic clock, as everywhere here.
-        """
+        """Return the pending commands in order. Call this after every batch of events."""
         self.pulls.admit(now)
         self.pulls.flush(now)
         self.serving.flush()
         commands = self._commands.copy()
-        self._commands.clear()  # Cleared, not replaced: both sides hold its append.
+        self._commands.clear()  # Both sides hold this list's append method.
         return commands
 
-    # -- from the node ---------------------------------------------------------------------------
+    # -- calls from the node ---------------------------------------------------------------------
 
     def want(
         self,
-        identity: ObjectId,
+        object_id: ObjectId,
         nbytes: int,
         sources: Iterable[Peer],
         priority: Purpose,
         now: float,
     ) -> None:
-        """Pull an object; once more for the same one adds sources and raises its priority.
+        """Pull an object. A repeated call adds sources and may raise the priority.
 
         Args:
-            identity: the object, 16 bytes.
-            nbytes: its length, at least 1.
-            sources: nodes that have it, or are pulling it.
-            priority: why; a get goes before an argument, an argument before a prefetch.
-            now: the time.
+            nbytes: the size of the object, at least 1.
+            sources: the nodes that have the object or are pulling it.
         """
         if nbytes < 1:
-            raise ValueError(f"an object of {nbytes} bytes is not pulled")
-        self.pulls.want(identity, nbytes, sources, priority, now)
+            raise ValueError(f"an object of {nbytes} bytes cannot be pulled")
+        self.pulls.want(object_id, nbytes, sources, priority, now)
 
-    def cancel(self, identity: ObjectId) -> None:
-        """Nobody waits for it any more: it ends as Failed, unless it has arrived."""
-        self.pulls.cancel(identity)
+    def cancel(self, object_id: ObjectId) -> None:
+        """Cancel a pull. It ends in Failed, unless it has already completed."""
+        self.pulls.cancel(object_id)
 
     def allocated(self, pull: int, offset: int, fresh: bool, now: float) -> None:
-        """Answer Allocate with an extent; `fresh`: its pages must be committed before use."""
+        """Reply to Allocate. The pages of a `fresh` extent must be committed before use."""
         self.pulls.allocated(pull, offset, fresh, now)
 
     def refused(self, pull: int, reason: str) -> None:
-        """Answer Allocate: there is no memory."""
+        """Reply to Allocate that there is no space."""
         self.pulls.refused(pull, reason)
 
-    def located(self, identity: ObjectId, offset: int, nbytes: int) -> None:
-        """Answer Locate: it is here, complete, and pinned until Unpin."""
-        self.serving.located(identity, offset, nbytes)
+    def located(self, object_id: ObjectId, offset: int, nbytes: int) -> None:
+        """Reply to Locate that the complete object is here, and is pinned until Unpin."""
+        self.serving.located(object_id, offset, nbytes)
 
-    def absent(self, identity: ObjectId, reason: str) -> None:
-        """Answer Locate: it is not here."""
-        self.serving.absent(identity, reason)
+    def absent(self, object_id: ObjectId, reason: str) -> None:
+        """Reply to Locate that the object is not here."""
+        self.serving.absent(object_id, reason)
 
     def node_died(self, peer: Peer) -> None:
-        """Neither ask that node nor send to it any more."""
+        """Stop pulling from and sending to a node."""
         self.pulls.node_died(peer)
         self.serving.node_died(peer)
 
-    # -- from the bulk thread --------------------------------------------------------------------
+    # -- calls from the transfer thread ----------------------------------------------------------
 
     def received(self, peer: Peer, message: Message, now: float, *, is_source: bool = True) -> None:
-        """Take a message other than CHUNK from a node; is_source: chunks may be taken from it."""
+        """Handle a message other than CHUNK. ``is_source`` allows pulling from the sender."""
         match message:
             case Ask():
                 if is_source:
@@ -129,37 +145,39 @@ class Transfer:
             case Drop(pull):
                 self.serving.drop(peer, pull)
             case Chunk():
-                raise TypeError("a chunk is destination(), then chunk() or broken()")
+                raise TypeError(
+                    "pass a chunk to destination(), then to chunk_received() or bad_chunk()"
+                )
 
     def destination(self, pull: int, chunk: int) -> tuple[int, int, bool] | None:
-        """Return (offset, bytes, fresh) where a chunk's bytes go; None: throw them away."""
+        """Return (offset, bytes, fresh) for an incoming chunk, or None to discard it."""
         return self.pulls.destination(pull, chunk)
 
     def chunk(self, peer: Peer, pull: int, chunk: int, now: float) -> None:
-        """A chunk has come, and is where destination() said, or was thrown away as it said."""
+        """Record that a chunk was written or discarded, as destination() directed."""
         self.pulls.chunk(peer, pull, chunk, now)
 
     def broken(self, peer: Peer, pull: int, reason: str) -> None:
-        """What came from this source for this pull is not what was asked for."""
+        """Drop a source that has sent an invalid chunk for this pull."""
         self.pulls.gone(peer, pull, reason, tell=True)
 
     def unwritable(self, pull: int, reason: str) -> None:
-        """There is no memory behind the extent of this pull."""
+        """Fail a pull whose extent could not be committed."""
         self.pulls.unwritable(pull, reason)
 
     def sent(self, serial: int) -> None:
-        """ZeroMQ has let go of the bytes of the SendChunk with this serial."""
+        """Record that ZeroMQ has released the data of the SendChunk with this serial number."""
         self.serving.sent(serial)
 
     def tick(self, now: float) -> None:
-        """Look for what is late; every TICK_S while not idle."""
+        """Apply timeouts."""
         self.pulls.tick(now)
         self.serving.tick(now)
 
     def check(self) -> None:
-        """Assert every invariant of both sides."""
+        """Assert the invariants of both sides."""
         self.pulls.check()
         self.serving.check()
         for pull in self.pulls.by_number.values():
             copy = self.serving.copies.get(pull.object)
-            assert pull.copy is None or copy is not None, "chunks that nobody can read"
+            assert pull.copy is None or copy is not None, "a partial copy is not being served"

@@ -1,11 +1,10 @@
-"""The pulling side of the transfer machine: which chunk is asked from whom, and when.
+"""The receiving side of object transfer: decides which chunks to request from which source.
 
-What    One pull for each object, however many wait for it. Pulls are admitted by priority within
-        a budget of memory; a get pushes prefetches out again. What may be outstanding at a source
-        is bounded in bytes over all pulls; who has the higher priority takes the credit first,
-        equals take turns. A source is taken to be complete until it says what it has; then it is
-        asked only for that, so two nodes that pull from each other never wait for each other.
-Never   writes bytes: it says where they go.
+manager.py describes admission and credits. Pulls with a higher priority get a source's credit
+first, and pulls with the same priority share it round-robin.
+
+A source is assumed to be complete until it sends HAVE. From then on, it is asked only for the
+chunks that it has announced, so two nodes that pull from each other cannot deadlock.
 """
 
 from __future__ import annotations
@@ -27,56 +26,58 @@ if TYPE_CHECKING:
     from .push_manager import Serving
 
 WINDOW_BYTES = 8 * CHUNK_BYTES
-"""Asked of one source and not yet here: a round trip is hidden, a dead source costs little."""
+"""The limit on outstanding requests to one source: enough to hide a round trip, and little to
+request again if the source dies."""
 
 ASK_STEP_BYTES = 2 * CHUNK_BYTES
-"""Credit is used when so much of it is free: half the messages for the same flow."""
+"""Credit is used only once this much is free, which halves the number of requests."""
 
 SHARED_LEN = 2
-"""Chunks asked of one that has all, while others that pull the same are there: what it is asked for
-by two of them it sends twice, and they could have had it from each other."""
+"""The limit on outstanding chunks at a complete source while other nodes pull the same object. The
+source would send a chunk twice that two pullers could have exchanged."""
 
 PULLS_MAX = 64
-"""Pulls that have an extent, or have asked for one."""
+"""The maximum number of pulls that have an extent or have requested one."""
 
 RETRY_S = 2.0
-"""A source that was silent for this long is asked again, and others are asked in its place."""
+"""After this much silence, a source is asked again, and its chunks are offered to other sources."""
 
 SILENCES_MAX = 5
-"""A source that was asked so often and is silent is given up."""
+"""A source that is still silent after this many retries is dropped."""
 
 STALL_S = 5.0
-"""Without a new chunk for this long while no source has all: the parts will not become a whole."""
+"""A pull that has only partial sources fails after this time without a new chunk."""
 
 LOCATING_S = 30.0
-"""Sources that answer but send nothing get this long."""
+"""The same timeout if a source is complete but may first have to locate or restore the object."""
 
 LINKS_MAX = 16
-"""Sources of one pull beyond those that the home has named: each hears of every chunk."""
+"""A pull with this many sources adds no peers by itself, because each is notified of every
+chunk."""
 
 _LOOKAHEAD = 32
 
 
 class Link:
-    """One source of one pull."""
+    """The state of one source within one pull."""
 
     __slots__ = ("asked", "contacted", "have", "heard_at", "offers", "peer", "silences")
 
     def __init__(self, peer: Peer, now: float) -> None:
         self.peer = peer
         self.asked: dict[int, int] = {}
-        """Chunks on their way: chunk -> bytes."""
+        """The size of each outstanding chunk, by chunk number."""
         self.have: set[int] | None = None
-        """What it has; None: everything, as far as we know."""
+        """The chunks that the source has, or None if it is assumed to be complete."""
         self.offers: deque[int] = deque()
-        """Chunks it has that may be still to do."""
+        """The chunks that it has announced and that may still be needed."""
         self.heard_at = now
         self.silences = 0
         self.contacted = False
 
 
 class Pull:
-    """One object on its way here."""
+    """The pull of one object."""
 
     __slots__ = (
         "active",
@@ -94,57 +95,54 @@ class Pull:
     )
 
     def __init__(
-        self, number: int, identity: ObjectId, nbytes: int, priority: Purpose, now: float
+        self, number: int, object_id: ObjectId, nbytes: int, priority: Purpose, now: float
     ) -> None:
         self.number = number
-        self.object = identity
+        self.object = object_id
         self.nbytes = nbytes
         self.priority = priority
         self.links: dict[Peer, Link] = {}
         self.tried: dict[Peer, str] = {}
-        """Sources given up, and why."""
+        """The sources that were dropped, with the reasons."""
         self.active = False
         self.copy: Copy | None = None
         self.fresh = False
         self.todo: dict[int, None] = {}
-        """Chunks that nobody is asked for, in the order to ask in."""
+        """The missing chunks that have not been requested, in request order."""
         self.left = chunk_count(nbytes)
         self.progress_at = now
 
     def is_shared(self) -> bool:
-        """Return whether others pull it as well, or that is not known yet."""
+        """Return whether other nodes are pulling this object too, or may be."""
         if self.left == chunk_count(self.nbytes) and len(self.links) > 1:
             return True
         return any(link.have is not None and not link.silences for link in self.links.values())
 
 
 class Source:
-    """What is outstanding at one node, over all pulls."""
+    """The credit of one source node, over all pulls."""
 
     __slots__ = ("in_flight_bytes", "pulls", "turns")
 
     def __init__(self) -> None:
         self.in_flight_bytes = 0
         self.pulls: dict[int, Pull] = {}
-        """All that name this source."""
+        """The pulls that use this source."""
         self.turns: tuple[OrderedDict[int, Pull], ...] = tuple(OrderedDict() for _ in PULLED)
-        """Those of them that have memory, by priority, the next one to be served first."""
+        """Those of them that have an extent: one round-robin queue for each priority."""
 
 
 class Pulls:
-    """All pulls of one node. See brokers/transfer/manager.py for the meaning of the methods' names.
+    """All pulls of one node. TransferManager documents the methods that it delegates here.
 
     Args:
-        own: this node's name among peers; spreads where several pullers begin.
-        budget_bytes: sum of the lengths of objects that are pulled at a time.
-        window_bytes: see WINDOW_BYTES.
-        emit: takes commands.
-        serving: gets the chunks that are here: it sends them on.
+        name: this node's name among bulk peers, which seeds its order of chunks.
+        serving: the sending side, which forwards the chunks that have arrived.
     """
 
     def __init__(
         self,
-        own: Peer,
+        name: Peer,
         budget_bytes: int,
         window_bytes: int,
         *,
@@ -154,7 +152,7 @@ class Pulls:
         self.by_object: dict[ObjectId, Pull] = {}
         self.by_number: dict[int, Pull] = {}
         self.sources: dict[Peer, Source] = {}
-        self._own = own
+        self._own = name
         self._budget_bytes = budget_bytes
         self._window_bytes = window_bytes
         self._waiting: tuple[OrderedDict[int, Pull], ...] = tuple(OrderedDict() for _ in PULLED)
@@ -164,24 +162,24 @@ class Pulls:
         self._emit = emit
         self._serving = serving
         self._hungry: dict[Peer, None] = {}
-        """Sources that may have credit to use, looked at in flush()."""
+        """The sources that may have unused credit, which flush() checks."""
 
-    # -- wanting ---------------------------------------------------------------------------------
+    # -- requests --------------------------------------------------------------------------------
 
     def want(
         self,
-        identity: ObjectId,
+        object_id: ObjectId,
         nbytes: int,
         sources: Iterable[Peer],
         priority: Purpose,
         now: float,
     ) -> None:
-        """Begin a pull, or add to the one there is."""
-        pull = self.by_object.get(identity)
+        """Start a pull, or update the existing one."""
+        pull = self.by_object.get(object_id)
         if pull is None:
-            pull = Pull(self._next_number, identity, nbytes, priority, now)
+            pull = Pull(self._next_number, object_id, nbytes, priority, now)
             self._next_number += 1
-            self.by_object[identity] = self.by_number[pull.number] = pull
+            self.by_object[object_id] = self.by_number[pull.number] = pull
             self._waiting[priority][pull.number] = pull
         elif priority < pull.priority:
             self._raise(pull, priority)
@@ -190,13 +188,13 @@ class Pulls:
                 pull.tried.pop(peer, None)
                 self._add_link(pull, peer, now)
         if not pull.links:
-            self._fail(pull, "no node that has it is known")
+            self._fail(pull, "no node is known to have it")
 
     def _raise(self, pull: Pull, priority: Purpose) -> None:
-        places = [self._waiting, *(self.sources[peer].turns for peer in pull.links)]
-        for place in places:
-            if place[pull.priority].pop(pull.number, None) is not None:
-                place[priority][pull.number] = pull
+        all_queues = [self._waiting, *(self.sources[peer].turns for peer in pull.links)]
+        for queues in all_queues:
+            if queues[pull.priority].pop(pull.number, None) is not None:
+                queues[priority][pull.number] = pull
         pull.priority = priority
 
     def _add_link(self, pull: Pull, peer: Peer, now: float) -> None:
@@ -207,12 +205,12 @@ class Pulls:
             source.turns[pull.priority][pull.number] = pull
             self._hungry[peer] = None
 
-    def met(self, peer: Peer, identity: ObjectId, now: float) -> None:
-        """A node asks here for what is pulled here: each can give the other what it has.
+    def met(self, peer: Peer, object_id: ObjectId, now: float) -> None:
+        """Add a node that has requested an object as a source for this node's pull of it.
 
-        The home has named those who came first to those who came later, and not the other way.
+        The owner node names earlier pullers to later ones, but not the reverse.
         """
-        pull = self.by_object.get(identity)
+        pull = self.by_object.get(object_id)
         if pull is None or peer in pull.links or peer in pull.tried:
             return
         if len(pull.links) >= LINKS_MAX:
@@ -223,16 +221,15 @@ class Pulls:
         if pull.copy is not None:
             self._ask(pull, link, [], now)
 
-    def cancel(self, identity: ObjectId) -> None:
-        """End a pull that nobody waits for."""
-        pull = self.by_object.get(identity)
+    def cancel(self, object_id: ObjectId) -> None:
+        pull = self.by_object.get(object_id)
         if pull is not None:
             self._fail(pull, "it was cancelled")
 
-    # -- memory ----------------------------------------------------------------------------------
+    # -- admission -------------------------------------------------------------------------------
 
     def admit(self, now: float) -> None:
-        """Ask for memory for those that come next, as far as the budget goes."""
+        """Request extents for the next queued pulls, as far as the budget allows."""
         for waiting in self._waiting:
             while waiting:
                 pull = next(iter(waiting.values()))
@@ -247,18 +244,18 @@ class Pulls:
 
     def _fits(self, pull: Pull, spare_bytes: int = 0, spare_count: int = 0) -> bool:
         if self._active_count - spare_count == 0:
-            return True  # Larger than the budget: alone, it may.
+            return True  # A pull that exceeds the budget may run alone.
         if self._active_count - spare_count >= PULLS_MAX:
             return False
         return self._active_bytes - spare_bytes + pull.nbytes <= self._budget_bytes
 
     def _push_out(self, pull: Pull) -> bool:
-        """Take the memory of prefetches for a pull that somebody waits for."""
+        """Preempt prefetches to admit a more urgent pull. Return whether it now fits."""
         if pull.priority == Purpose.PREFETCH:
             return False
         victims: list[Pull] = []
         spare_bytes = 0
-        for other in reversed(self.by_number.values()):  # The youngest has the least to lose.
+        for other in reversed(self.by_number.values()):  # The newest has the least to lose.
             if self._fits(pull, spare_bytes, len(victims)):
                 break
             if other.active and other.priority == Purpose.PREFETCH:
@@ -271,8 +268,8 @@ class Pulls:
         return True
 
     def _restart(self, pull: Pull) -> None:
-        """Give up what has arrived; begin again, under a new number, when there is room."""
-        self._deactivate(pull, "it made way for one that is waited for")
+        """Discard a pull's progress and queue it again under a new number."""
+        self._deactivate(pull, "it was preempted by a more urgent pull")
         del self.by_number[pull.number]
         links, pull.links = pull.links, {}
         for link in links.values():
@@ -287,10 +284,10 @@ class Pulls:
             self._add_link(pull, peer, pull.progress_at)
 
     def allocated(self, number: int, offset: int, fresh: bool, now: float) -> None:
-        """Begin to ask: there is memory."""
+        """Start to request chunks for a pull that has received its extent."""
         pull = self.by_number.get(number)
         if pull is None or not pull.active or pull.copy is not None:
-            self._emit(FreeExtent(offset))  # It was cancelled meanwhile.
+            self._emit(FreeExtent(offset))  # The pull was cancelled in the meantime.
             return
         count = chunk_count(pull.nbytes)
         pull.copy = Copy(pull.object, offset, pull.nbytes, count, complete=False)
@@ -306,10 +303,10 @@ class Pulls:
         self._serving.opened(pull.copy)
 
     def _order(self, pull: Pull, count: int) -> Iterable[int]:
-        """Return all chunks in the order to ask in.
+        """Return the order in which to request the chunks: a permutation for each node.
 
-        Several pullers that go different ways have something to give to each other; two that went
-        the same way, one behind the other, would each ask for what the other one has asked for.
+        Pullers with different orders have chunks to exchange. With the same order, each would need
+        exactly the chunks that the other is still waiting for.
         """
         if len(pull.links) < 2 or count < 3:
             return range(count)
@@ -320,35 +317,34 @@ class Pulls:
         return (chunk % count for chunk in range(spread, spread + count * stride, stride))
 
     def refused(self, number: int, reason: str) -> None:
-        """End a pull that there is no memory for."""
+        """Fail a pull for which no extent could be allocated."""
         pull = self.by_number.get(number)
         if pull is not None and pull.active and pull.copy is None:
             self._fail(pull, reason)
 
     def unwritable(self, number: int, reason: str) -> None:
-        """End a pull whose extent turned out to have no memory behind it."""
+        """Fail a pull whose extent could not be committed."""
         pull = self.by_number.get(number)
         if pull is not None:
             self._fail(pull, reason)
 
-    # -- asking ----------------------------------------------------------------------------------
+    # -- requesting chunks -----------------------------------------------------------------------
 
     def flush(self, now: float) -> None:
-        """Use the credit of every source that has some.
+        """Request chunks from every source that has credit.
 
-        Who has all and was left out comes last: partial holders may have more to give than they
-        can be asked for now.
+        Idle complete sources come last, to take the chunks for which partial sources lack credit.
         """
-        hungry, self._hungry = self._hungry, {}
-        for peer in hungry:
+        ready, self._hungry = self._hungry, {}
+        for peer in ready:
             self._use_credit(peer, now)
-        for peer in list(self._left_out(hungry)):
+        for peer in list(self._left_out(ready)):
             self._use_credit(peer, now)
 
-    def _left_out(self, hungry: Iterable[Peer]) -> Iterator[Peer]:
-        """Yield complete holders that nothing is asked of, of pulls that have more to ask for."""
+    def _left_out(self, ready: Iterable[Peer]) -> Iterator[Peer]:
+        """Yield the idle complete sources of those pulls that still have chunks to request."""
         pulls: dict[int, Pull] = {}
-        for peer in hungry:
+        for peer in ready:
             if peer in self.sources:
                 pulls |= self.sources[peer].pulls
         for pull in pulls.values():
@@ -364,27 +360,27 @@ class Pulls:
         source = self.sources.get(peer)
         if source is None or not self._has_credit(source):
             return
-        asked: dict[int, list[int]] = {}
+        requested: dict[int, list[int]] = {}
         while source.in_flight_bytes < self._window_bytes:
             pull = self._next_turn(peer, source)
             if pull is None:
                 break
-            asked.setdefault(pull.number, []).append(next(reversed(pull.links[peer].asked)))
-        for number, chunks in asked.items():
+            requested.setdefault(pull.number, []).append(next(reversed(pull.links[peer].asked)))
+        for number, chunks in requested.items():
             self._ask(self.by_number[number], self.by_number[number].links[peer], chunks, now)
 
     def _next_turn(self, peer: Peer, source: Source) -> Pull | None:
-        """Give one chunk's credit to the next pull that can use it."""
-        for turns in source.turns:
-            for number in list(turns):
-                pull = turns[number]
+        """Assign one chunk's credit to the next pull that can use it, and return that pull."""
+        for queue in source.turns:
+            for number in list(queue):
+                pull = queue[number]
                 link = pull.links[peer]
                 if len(link.asked) >= SHARED_LEN and link.have is None and pull.is_shared():
                     continue
                 chunk = self._choose(pull, link)
                 if chunk is None:
                     continue
-                turns.move_to_end(number)
+                queue.move_to_end(number)
                 del pull.todo[chunk]
                 _offset, nbytes = chunk_span(pull.nbytes, chunk)
                 link.asked[chunk] = nbytes
@@ -401,14 +397,14 @@ class Pulls:
                 if chunk in pull.todo:
                     return chunk
             return None
-        # What a partial holder will send is left to it: the complete one has better to do.
+        # Leave a chunk to a partial source that can send it, to relieve the complete one.
         for _, chunk in zip(range(_LOOKAHEAD), pull.todo, strict=False):
             if not any(self._will_send(other, chunk) for other in pull.links.values()):
                 return chunk
         return None
 
     def _will_send(self, link: Link, chunk: int) -> bool:
-        """Return whether a partial holder has a chunk, answers, and can be asked for more."""
+        """Return whether a partial source has this chunk, is responsive, and has credit."""
         if link.have is None or chunk not in link.have or link.silences:
             return False
         return self._has_credit(self.sources[link.peer])
@@ -419,33 +415,33 @@ class Pulls:
 
     def _ask(self, pull: Pull, link: Link, chunks: list[int], now: float) -> None:
         if not link.contacted or len(link.asked) == len(chunks):
-            link.heard_at = now  # Nothing was expected of it before: its silence begins now.
+            link.heard_at = now  # No reply was due before, so the timeout starts now.
         link.contacted = True
-        ask = Ask(pull.number, pull.object, pull.nbytes, int(pull.priority), chunks)
-        self._emit(Send(link.peer, ask))
+        request = Ask(pull.number, pull.object, pull.nbytes, int(pull.priority), chunks)
+        self._emit(Send(link.peer, request))
 
-    # -- what sources say ------------------------------------------------------------------------
+    # -- messages from sources -------------------------------------------------------------------
 
     def destination(self, number: int, chunk: int) -> tuple[int, int, bool] | None:
-        """Return (offset, bytes, fresh) for a chunk that is still needed; None: throw it away."""
+        """Return (offset, bytes, fresh) for a chunk that is still needed, or None."""
         pull = self.by_number.get(number)
         if pull is None or pull.copy is None or chunk >= pull.copy.count:
             return None
         assert pull.copy.present is not None
         if chunk in pull.copy.present:
-            return None  # It may be on its way to somebody else from here: never written again.
+            return None  # Never overwrite it: it may be being forwarded.
         start, nbytes = chunk_span(pull.nbytes, chunk)
         return pull.copy.offset + start, nbytes, pull.fresh
 
     def chunk(self, peer: Peer, number: int, chunk: int, now: float) -> None:
-        """The chunk's bytes are where destination() said, or were thrown away."""
+        """Record that a chunk was written or discarded, as destination() directed."""
         pull = self.by_number.get(number)
         if pull is None:
             return
         link = pull.links.get(peer)
         if link is not None:
             if link.silences:
-                self._hungry[peer] = None  # What it was asked for meanwhile is asked of others.
+                self._hungry[peer] = None  # Its chunks were reassigned while it was silent.
             link.heard_at, link.silences = now, 0
             self._credit(peer, link.asked.pop(chunk, 0))
         if self.destination(number, chunk) is None:
@@ -469,7 +465,7 @@ class Pulls:
     def have(
         self, peer: Peer, number: int, refused: list[int], gained: list[int], now: float
     ) -> None:
-        """HAVE: the source is a partial holder."""
+        """Handle HAVE from a source with a partial copy."""
         pull = self.by_number.get(number)
         link = pull.links.get(peer) if pull is not None else None
         if pull is None or link is None or pull.copy is None:
@@ -488,7 +484,7 @@ class Pulls:
         self._hungry[peer] = None
 
     def _put_back(self, pull: Pull, link: Link, chunks: Iterable[int]) -> None:
-        """Chunks will not come from this source: others may be asked for them."""
+        """Take back chunks that this source will not send, so that others can be asked."""
         assert pull.copy is not None
         assert pull.copy.present is not None
         returned: list[int] = []
@@ -508,13 +504,13 @@ class Pulls:
             self._hungry[other.peer] = None
 
     def gone(self, peer: Peer, number: int, reason: str, *, tell: bool = False) -> None:
-        """GONE, or nothing that makes sense: this source is of no use for this pull."""
+        """Drop a source from a pull after GONE or an invalid chunk."""
         pull = self.by_number.get(number)
         if pull is not None and peer in pull.links:
             self._lose(pull, peer, reason, tell=tell)
 
     def node_died(self, peer: Peer) -> None:
-        """Every pull goes on without this source."""
+        """Drop a dead node as a source from all pulls."""
         source = self.sources.get(peer)
         if source is None:
             return
@@ -533,7 +529,7 @@ class Pulls:
             self._fail(pull, "no node is left that can send it")
 
     def _unlink(self, pull: Pull, link: Link, *, tell: bool = True) -> None:
-        """Take a pull out of a source's books, and tell the source where it is still there."""
+        """Remove a pull from a source's credit state and, if ``notify`` is set, send DROP."""
         source = self.sources[link.peer]
         del source.pulls[pull.number]
         source.turns[pull.priority].pop(pull.number, None)
@@ -546,7 +542,7 @@ class Pulls:
         else:
             del self.sources[link.peer]
 
-    # -- the end ---------------------------------------------------------------------------------
+    # -- completion ------------------------------------------------------------------------------
 
     def _arrived(self, pull: Pull, copy: Copy) -> None:
         self._end(pull)
@@ -555,15 +551,15 @@ class Pulls:
 
     def _fail(self, pull: Pull, reason: str) -> None:
         if pull.tried:
-            told = "; ".join(f"{peer.hex()}: {why}" for peer, why in pull.tried.items())
-            reason = f"{reason} ({told})"
+            details = "; ".join(f"{peer.hex()}: {error}" for peer, error in pull.tried.items())
+            reason = f"{reason} ({details})"
         self._deactivate(pull, reason)
         self._end(pull)
         self._serving.unwanted(pull.object)
         self._emit(Failed(pull.object, reason))
 
     def _deactivate(self, pull: Pull, reason: str) -> None:
-        """Give up the memory of a pull."""
+        """Release the budget and the extent of a pull."""
         if pull.active:
             pull.active = False
             self._active_bytes -= pull.nbytes
@@ -585,20 +581,20 @@ class Pulls:
         del self.by_object[pull.object]
         del self.by_number[pull.number]
 
-    # -- time ------------------------------------------------------------------------------------
+    # -- timeouts --------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Look for sources that are silent and pulls that do not move."""
+        """Retry silent sources, and fail the pulls that make no progress."""
         for pull in list(self.by_number.values()):
             if pull.copy is None:
                 continue
             if self._is_starved(pull):
                 pull.progress_at = now
-            still_s = now - pull.progress_at
+            stalled_s = now - pull.progress_at
             complete = any(link.have is None for link in pull.links.values())
-            if still_s >= (LOCATING_S if complete else STALL_S):
-                who = "" if complete else ", and nobody asked has more than a part of it"
-                self._fail(pull, f"no chunk has come for {still_s:.0f} s{who}")
+            if stalled_s >= (LOCATING_S if complete else STALL_S):
+                detail = "" if complete else ", and every source has only a part of it"
+                self._fail(pull, f"no chunk has arrived for {stalled_s:.0f} s{detail}")
                 continue
             for link in list(pull.links.values()):
                 if now - link.heard_at >= RETRY_S and pull.number in self.by_number:
@@ -606,22 +602,22 @@ class Pulls:
 
     @staticmethod
     def _is_starved(pull: Pull) -> bool:
-        """Return whether it could ask for more but others have the credit: it must not fail."""
+        """Return whether a pull is stalled only because other pulls use all the credit."""
         return not any(link.asked for link in pull.links.values()) and any(
             link.have is None or not link.have.isdisjoint(pull.todo) for link in pull.links.values()
         )
 
     def _silent(self, pull: Pull, link: Link, now: float) -> None:
         if not link.asked and link.have is None:
-            return  # Nothing was asked of it: it owes no answer.
+            return  # No request is outstanding.
         link.silences += 1
         if link.silences > SILENCES_MAX:
             self._lose(pull, link.peer, "it does not answer on its bulk port", tell=True)
             return
-        asked = list(link.asked)
+        requested = list(link.asked)
         if len(pull.links) > 1:
-            self._put_back(pull, link, asked)
-            self._hungry.pop(link.peer, None)  # The others first.
+            self._put_back(pull, link, requested)
+            self._hungry.pop(link.peer, None)  # Try the other sources first.
             self._hungry |= dict.fromkeys(other for other in pull.links if other != link.peer)
             if len(self.sources[link.peer].pulls) > 1:
                 self._hungry[link.peer] = None
@@ -629,7 +625,7 @@ class Pulls:
         link.heard_at = now
 
     def check(self) -> None:
-        """Assert that the books agree with each other."""
+        """Assert that the pulls, the queues and the credits are consistent."""
         in_flight: dict[Peer, int] = {}
         active = [pull for pull in self.by_number.values() if pull.active]
         assert sum(pull.nbytes for pull in active) == self._active_bytes
@@ -659,16 +655,18 @@ class Pulls:
         assert not copy.closed
         assert copy.present is not None
         assert len(copy.present) + pull.left == copy.count
-        asked = {chunk for link in pull.links.values() for chunk in link.asked}
-        assert not copy.present & pull.todo.keys(), "a chunk that is here is still to do"
-        assert copy.present | pull.todo.keys() | asked == set(range(copy.count)), "a lost chunk"
+        requested = {chunk for link in pull.links.values() for chunk in link.asked}
+        assert not copy.present & pull.todo.keys(), "a chunk that has arrived is still queued"
+        assert copy.present | pull.todo.keys() | requested == set(range(copy.count)), "a lost chunk"
         for link in pull.links.values():
             if self._is_left_out(link) and not self._hungry:
-                assert self._waits(pull, link), "who has all is idle, and others are not asked"
+                assert self._waits(pull, link), (
+                    "a complete source is idle although chunks are unassigned"
+                )
             if link.have is not None:
                 offered = set(link.offers)
                 assert link.have & pull.todo.keys() <= offered, "an offer was forgotten"
 
     def _waits(self, pull: Pull, link: Link) -> bool:
-        """Return whether a complete holder that nothing is asked of has to wait."""
+        """Return whether an idle complete source has a reason to be idle."""
         return not self._has_credit(self.sources[link.peer]) or self._choose(pull, link) is None

@@ -1,11 +1,10 @@
-"""The serving side of the transfer machine: who is sent which chunk, and when.
+"""The sending side of object transfer: decides which chunk to send to which reader.
 
-What    Readers are pulls of other nodes. A reader of an object that is complete here is sent what
-        it asks for; a reader of one that is still on its way in is told what is here, and of each
-        chunk that comes. Nodes take turns, chunk by chunk, and within a node what somebody waits
-        for goes before what is prefetched. Only a few chunks of each node are in ZeroMQ's hands
-        at a time; those keep their memory, whatever becomes of the object.
-Never   looks at bytes, or keeps an object longer than somebody reads it.
+A reader is a pull of another node. If the local copy is complete, the reader gets the chunks that
+it requests. If the copy is still being pulled, the reader is told which chunks are present, and is
+notified of each new one. Nodes are served round-robin, one chunk at a time, and each node's readers
+in order of priority. A chunk's memory stays valid until ZeroMQ has released it, whatever happens to
+the object.
 """
 
 from __future__ import annotations
@@ -21,14 +20,15 @@ from .commands import Command, FreeExtent, Locate, Peer, Send, SendChunk, Unpin
 from .copies import Copy, Reader
 
 SEND_BYTES = 4 * CHUNK_BYTES
-"""In ZeroMQ's hands for one node: enough to keep the line busy, little enough to take turns."""
+"""The limit on the data that ZeroMQ holds for one node: enough to keep the connection busy, and
+little enough to be fair to other nodes."""
 
 READER_IDLE_S = 10.0
-"""A reader that has asked for nothing for this long is forgotten; it may come back."""
+"""A reader that has requested nothing for this long is dropped. A new request recreates it."""
 
 
 class Outgoing:
-    """What is sent to one node."""
+    """The sending state for one node."""
 
     __slots__ = ("in_flight_bytes", "peer", "ready")
 
@@ -36,63 +36,62 @@ class Outgoing:
         self.peer = peer
         self.in_flight_bytes = 0
         self.ready: tuple[OrderedDict[int, Reader], ...] = tuple(OrderedDict() for _ in PULLED)
-        """Readers with a queue that can be served, by priority; the next one first."""
+        """The readers that have chunks to send: one round-robin queue for each priority."""
 
 
 class Serving:
-    """All readers of one node. Its methods are named as those of manager.py.
+    """All readers of one node. TransferManager documents the methods that it delegates here.
 
     Args:
-        emit: takes commands.
-        is_wanted: tells whether this node itself waits for an object.
+        is_pulling: returns whether this node is pulling an object itself.
     """
 
     def __init__(
-        self, emit: Callable[[Command], None], is_wanted: Callable[[ObjectId], bool]
+        self, emit: Callable[[Command], None], is_pulling: Callable[[ObjectId], bool]
     ) -> None:
         self.readers: dict[tuple[Peer, int], Reader] = {}
         self.copies: dict[ObjectId, Copy] = {}
-        """What can be served: pinned by the node, or on its way in."""
+        """The copies that can be served: those that the node has pinned or is pulling."""
         self.outgoing: dict[Peer, Outgoing] = {}
         self._pinned: set[ObjectId] = set()
         self._sends: dict[int, tuple[Copy, Outgoing, int]] = {}
         self._detached: dict[ObjectId, dict[tuple[Peer, int], Reader]] = {}
-        """Readers without a copy."""
+        """The readers that have no copy yet, by object."""
         self._locating: set[ObjectId] = set()
         self._next_serial = 1
         self._news: dict[tuple[Peer, int], Reader] = {}
-        """Readers to be told something, in flush()."""
+        """The readers to which flush() sends a HAVE."""
         self._turns: deque[Peer] = deque()
-        """Nodes that something can be sent to, the next one first; each once."""
+        """The round-robin queue of the nodes that a chunk can be sent to, without duplicates."""
         self._emit = emit
-        self._is_wanted = is_wanted
+        self._is_wanted = is_pulling
 
-    # -- what readers say ------------------------------------------------------------------------
+    # -- messages from readers -------------------------------------------------------------------
 
-    def ask(self, peer: Peer, ask: Ask, now: float) -> None:
-        """ASK: begin or go on to read."""
-        key = peer, ask.pull
+    def ask(self, peer: Peer, request: Ask, now: float) -> None:
+        """Handle ASK, which creates a reader or requests more chunks."""
+        key = peer, request.pull
         reader = self.readers.get(key)
         if reader is None:
-            reader = self.readers[key] = Reader(peer, ask)
+            reader = self.readers[key] = Reader(peer, request)
             self._attach(reader)
         elif reader.copy is None:
-            # It was silence that made it ask again: a sign of life, and it may ask elsewhere.
+            # The reader is retrying after a timeout. Reply, so that it can use other sources.
             self._refuse_all(reader)
-        if ask.priority != reader.priority:
+        if request.priority != reader.priority:
             self._unready(reader)
-            reader.priority = Purpose(ask.priority)
+            reader.priority = Purpose(request.priority)
         reader.heard_at = now
-        if reader.copy is not None and reader.copy.nbytes != ask.nbytes:
-            self._gone(reader, f"its copy has {reader.copy.nbytes} bytes, not {ask.nbytes}")
+        if reader.copy is not None and reader.copy.nbytes != request.nbytes:
+            self._gone(reader, f"its copy has {reader.copy.nbytes} bytes, not {request.nbytes}")
             return
-        self._queue(reader, ask.chunks)
-        if not ask.chunks and reader.copy is not None and reader.copy.present is None:
+        self._queue(reader, request.chunks)
+        if not request.chunks and reader.copy is not None and reader.copy.present is None:
             reader.gained = list(range(reader.copy.count))
             self._news[key] = reader
 
     def _attach(self, reader: Reader) -> None:
-        """Find the copy that a new reader reads, or remember that it waits for one."""
+        """Attach a new reader to its copy, or make it wait for one."""
         key = reader.peer, reader.number
         copy = self.copies.get(reader.object)
         if copy is not None:
@@ -109,13 +108,13 @@ class Serving:
 
     def _queue(self, reader: Reader, chunks: list[int]) -> None:
         copy = reader.copy
-        here = copy.present if copy is not None else None
-        if here is not None and not reader.told:
+        present = copy.present if copy is not None else None
+        if present is not None and not reader.told:
             reader.told = True
-            reader.gained = list(here)
+            reader.gained = list(present)
             self._news[reader.peer, reader.number] = reader
         for chunk in chunks:
-            if reader.told and (copy is None or (here is not None and chunk not in here)):
+            if reader.told and (copy is None or (present is not None and chunk not in present)):
                 reader.refused.append(chunk)
                 self._news[reader.peer, reader.number] = reader
             else:
@@ -130,13 +129,13 @@ class Serving:
         self._news[reader.peer, reader.number] = reader
 
     def drop(self, peer: Peer, number: int) -> None:
-        """DROP: the reader needs nothing more."""
+        """Handle DROP."""
         reader = self.readers.get((peer, number))
         if reader is not None:
             self._forget(reader)
 
     def node_died(self, peer: Peer) -> None:
-        """Forget all readers of a node; what is in ZeroMQ's hands comes back by sent()."""
+        """Drop all readers of a node. Its chunks in flight are still released through sent()."""
         for reader in [reader for key, reader in self.readers.items() if key[0] == peer]:
             self._forget(reader)
         if self.outgoing.pop(peer, None) is not None and peer in self._turns:
@@ -164,32 +163,32 @@ class Serving:
 
     # -- copies ----------------------------------------------------------------------------------
 
-    def located(self, identity: ObjectId, offset: int, nbytes: int) -> None:
-        """Serve this object from here; the node has pinned it."""
-        self._locating.discard(identity)
-        if identity not in self._detached or identity in self.copies:
-            # Its readers have gone, or it is on its way in as well and is served from there.
-            self._emit(Unpin(identity, offset))
+    def located(self, object_id: ObjectId, offset: int, nbytes: int) -> None:
+        """Serve an object from the extent that the node has pinned."""
+        self._locating.discard(object_id)
+        if object_id not in self._detached or object_id in self.copies:
+            # The readers are gone, or the object is being pulled and is served from that copy.
+            self._emit(Unpin(object_id, offset))
             return
-        self._pinned.add(identity)
-        self.opened(Copy(identity, offset, nbytes, chunk_count(nbytes), complete=True))
+        self._pinned.add(object_id)
+        self.opened(Copy(object_id, offset, nbytes, chunk_count(nbytes), complete=True))
 
-    def absent(self, identity: ObjectId, reason: str) -> None:
-        """Tell all readers that it is not here."""
-        self._locating.discard(identity)
-        wanted = self._is_wanted(identity)
-        for reader in list(self._detached.get(identity, {}).values()):
-            if wanted:
-                self._refuse_all(reader)  # It will be told when chunks come in.
+    def absent(self, object_id: ObjectId, reason: str) -> None:
+        """Tell the waiting readers that this node does not have the object."""
+        self._locating.discard(object_id)
+        is_pulled = self._is_wanted(object_id)
+        for reader in list(self._detached.get(object_id, {}).values()):
+            if is_pulled:
+                self._refuse_all(reader)  # It is notified when chunks arrive.
             else:
                 self._gone(reader, reason)
 
     def opened(self, copy: Copy) -> None:
-        """Attach all readers that waited for this copy."""
+        """Start to serve a copy, and attach the readers that waited for it."""
         before = self.copies.get(copy.object)
         assert before is None or before.object in self._pinned
         if before is not None:
-            return  # The node has a complete copy pinned for readers: they stay with that.
+            return  # The readers keep using the pinned, complete copy.
         self.copies[copy.object] = copy
         for key, reader in self._detached.pop(copy.object, {}).items():
             reader.copy = copy
@@ -205,13 +204,13 @@ class Serving:
                 self._news[key] = reader
 
     def gained(self, copy: Copy, chunk: int) -> None:
-        """A chunk of a copy has come in: its readers may ask for it."""
+        """Notify a copy's readers that a chunk has arrived."""
         for key, reader in copy.readers.items():
             reader.gained.append(chunk)
             self._news[key] = reader
 
     def completed(self, copy: Copy) -> bool:
-        """The pull of a copy is over; returns whether it goes on being served: it is pinned."""
+        """Mark a copy as complete. Return whether it is still being served, and so is pinned."""
         copy.present = None
         if self.copies.get(copy.object) is not copy:
             return False
@@ -222,7 +221,7 @@ class Serving:
         return False
 
     def closed(self, copy: Copy, reason: str) -> None:
-        """The pull of a copy has failed: it is not served any more."""
+        """Stop serving a copy whose pull has failed."""
         if self.copies.get(copy.object) is copy:
             del self.copies[copy.object]
         for reader in list(copy.readers.values()):
@@ -231,14 +230,14 @@ class Serving:
         if not copy.sending:
             self._emit(FreeExtent(copy.offset))
 
-    def unwanted(self, identity: ObjectId) -> None:
-        """A pull without memory is over: readers that waited for it to begin have nobody here."""
-        for reader in list(self._detached.get(identity, {}).values()):
-            if identity not in self._locating:
-                self._gone(reader, "its own pull is over")
+    def unwanted(self, object_id: ObjectId) -> None:
+        """Drop the readers that waited for a pull which ended before it had an extent."""
+        for reader in list(self._detached.get(object_id, {}).values()):
+            if object_id not in self._locating:
+                self._gone(reader, "its own pull has ended")
 
     def _settle(self, copy: Copy) -> None:
-        """Give up a copy that nobody reads."""
+        """Free or unpin a copy if it has no readers and no chunks in flight."""
         if copy.readers or copy.sending:
             return
         if copy.closed:
@@ -270,9 +269,9 @@ class Serving:
                 del self.outgoing[reader.peer]
 
     def flush(self) -> None:
-        """Tell readers what is new, then send to each node in turn."""
-        news, self._news = self._news, {}
-        for reader in news.values():
+        """Send the pending HAVE messages, and then chunks to each node in turn."""
+        to_notify, self._news = self._news, {}
+        for reader in to_notify.values():
             self._emit(Send(reader.peer, Have(reader.number, reader.refused, reader.gained)))
             reader.refused, reader.gained = [], []
         while self._turns:
@@ -300,30 +299,30 @@ class Serving:
         self._emit(SendChunk(peer, number, chunk, copy.offset + start, nbytes, serial))
 
     def sent(self, serial: int) -> None:
-        """ZeroMQ is done with the bytes of a chunk: they are gone, or their receiver is."""
+        """Record that ZeroMQ has released a chunk, because it was sent or its receiver is gone."""
         copy, outgoing, nbytes = self._sends.pop(serial)
         was_full = outgoing.in_flight_bytes >= SEND_BYTES
         outgoing.in_flight_bytes -= nbytes
         copy.sending -= 1
         self._settle(copy)
         if self.outgoing.get(outgoing.peer) is not outgoing:
-            return  # That node has died since.
+            return  # The node has died in the meantime.
         if any(outgoing.ready):
             if was_full and outgoing.in_flight_bytes < SEND_BYTES:
                 self._turns.append(outgoing.peer)
         elif not outgoing.in_flight_bytes:
             del self.outgoing[outgoing.peer]
 
-    # -- time ------------------------------------------------------------------------------------
+    # -- timeouts --------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Forget readers whose DROP was lost with a connection."""
+        """Drop the readers whose DROP was lost with a connection."""
         for reader in list(self.readers.values()):
             if now - reader.heard_at >= READER_IDLE_S and not reader.queue:
                 self._forget(reader)
 
     def check(self) -> None:
-        """Assert that the books agree with each other."""
+        """Assert that the readers, the copies and the queues are consistent."""
         for key, reader in self.readers.items():
             assert key == (reader.peer, reader.number)
             if reader.copy is None:
@@ -335,21 +334,21 @@ class Serving:
                 ready = self.outgoing[reader.peer].ready if reader.queue else ()
                 assert not reader.queue or reader.number in ready[reader.priority]
         assert all(self._detached.values())
-        for identity, copy in self.copies.items():
-            assert copy.object == identity
+        for object_id, copy in self.copies.items():
+            assert copy.object == object_id
             assert not copy.closed
-            assert copy.present is not None or identity in self._pinned
+            assert copy.present is not None or object_id in self._pinned
         assert self._pinned <= self.copies.keys()
-        for identity in self._pinned:
-            copy = self.copies[identity]
-            assert copy.readers or copy.sending, "pinned for nobody"
+        for object_id in self._pinned:
+            copy = self.copies[object_id]
+            assert copy.readers or copy.sending, "a pinned copy has no readers"
         in_flight: dict[int, int] = {}
         for copy, outgoing, nbytes in self._sends.values():
             assert copy.sending > 0
             in_flight[id(outgoing)] = in_flight.get(id(outgoing), 0) + nbytes
         for peer, outgoing in self.outgoing.items():
-            waits = any(outgoing.ready) and outgoing.in_flight_bytes < SEND_BYTES
-            assert waits == (peer in self._turns), "a node was left out"
+            is_ready = any(outgoing.ready) and outgoing.in_flight_bytes < SEND_BYTES
+            assert is_ready == (peer in self._turns), "the round-robin queue is out of date"
             assert outgoing.in_flight_bytes == in_flight.get(id(outgoing), 0)
             assert outgoing.in_flight_bytes < SEND_BYTES + CHUNK_BYTES
         assert len(set(self._turns)) == len(self._turns)

@@ -1,14 +1,18 @@
-"""The node's shared memory, as every process sees it.
+"""The shared-memory object store and the other mapped files that a node's processes share.
 
-What    segment.py: one sealed memory file, mapped writable for producers. views.py: a view for
-        each reader, who may write to it and is alone to see that; cow_mapping.py: how;
-        views.py: what a forked child reads stays; client_locks.py: what a disconnected
-        client reads stays. Which bytes belong to whom is decided elsewhere
-        (brokers/objects/allocator.py). fallback_allocation.py: extents that have no room in it.
-        memfd.py: the files; available_memory.py: how much memory the machine and its control
-        groups have left. lease_table.py: until when actors of which home may run here.
-        started_calls.py: which calls of actors have begun in each worker, for who finds it dead;
-        at_most_once.py: the same of tasks that must not run twice, and their outcomes. journal.py:
-        what an actor needs to come back as it was; journal_reader.py: how that is read.
-Never   knows what the bytes mean.
+This package provides access to the bytes. The node decides which process may use which extent
+(brokers/objects/allocator.py).
+
+    at_most_once.py         A worker's crash-safe record of tasks that must not run twice.
+    available_memory.py     The memory that the host and the cgroups have left.
+    client_locks.py         File locks that protect the extents which a disconnected client reads.
+    cow_mapping.py          Copy-on-write mappings of the segment.
+    fallback_allocation.py  Extents on disk, for objects that do not fit into the segment.
+    journal.py              The journal file of a recoverable actor.
+    journal_reader.py       The record types of a journal, and their parser.
+    lease_table.py          The expiry times of actor leases, shared with the zygote.
+    memfd.py                Anonymous memory files.
+    segment.py              The shared-memory segment of a node.
+    started_calls.py        A worker's crash-safe record of the actor calls that have started.
+    views.py                Zero-copy views of objects, one for each reader.
 """

@@ -1,9 +1,9 @@
-"""Tasks that must not run twice: which one runs, and outcomes of others that have not left yet.
+"""A worker's crash-safe record of the tasks that must not run twice.
 
-What    A part of a worker's region of started_calls.py. The worker notes each such task as it
-        begins, and its outcome as it ends: results gather before they are sent, and a kill takes
-        them with it. Its node sends those on, and knows which one task has failed.
-Never   makes a system call for a note.
+The record is part of the worker's shared-memory region (started_calls.py), so an update needs no
+system call. The worker records the start of each such task, and its outcome, because results are
+batched and a kill would lose the unsent ones. After a crash, the node forwards the recorded
+outcomes and fails only the task that was running.
 """
 
 from __future__ import annotations
@@ -14,24 +14,25 @@ import struct
 from zray.protocol.at_most_once import NotedTasks
 
 AREA_BYTES = 1 << 18
-"""Memory is taken by the page, as notes are made."""
+"""The size of the record. A page takes memory only once it is written."""
 
 _USED, _LATEST = 0, 1
-"""Words: how many bytes of outcomes there are, and which of two entries has the latest range."""
+"""The indexes of two header words: the bytes used by outcomes, and which entry is current."""
 _ENTRIES = (2, 6)
-"""Words where these begin. The other one is filled in, and then becomes the latest in one store."""
+"""The word indexes of the two range entries. The worker fills in the inactive one and then switches
+to it with one atomic store."""
 _CLIENT, _FIRST, _BEGUN, _ENDED = range(4)
-"""Words of an entry: items below BEGUN have begun, those below ENDED have ended."""
+"""The words of an entry. Items below _STARTED have started, those below _FINISHED have finished."""
 HEAD_BYTES = 80
-"""Before the outcomes. Without it there are no notes."""
+"""The size of the header before the outcomes. A header of zeros is an empty record."""
 _HEAD = struct.Struct("=8sQII")
 
 
 def noted_tasks(area: bytes) -> NotedTasks:
-    """Return the notes in a copy of a worker's area."""
+    """Parse a copy of a worker's area."""
     words = struct.unpack_from("=10Q", area)
     at = _ENTRIES[words[_LATEST] & 1]
-    client, first, begun, ended = words[at : at + 4]
+    client, first, started, finished = words[at : at + 4]
     outcomes = []
     at, end = HEAD_BYTES, HEAD_BYTES + min(words[_USED], AREA_BYTES - HEAD_BYTES)
     while at < end:
@@ -39,11 +40,11 @@ def noted_tasks(area: bytes) -> NotedTasks:
         at += _HEAD.size
         outcomes.append((owner, number, item, area[at : at + nbytes]))
         at += nbytes
-    return NotedTasks(struct.pack("=Q", client), first, begun, begun > ended, outcomes)
+    return NotedTasks(struct.pack("=Q", client), first, started, started > finished, outcomes)
 
 
 class TaskNotes:
-    """The notes of one worker, in its mapping from ``start`` on."""
+    """Writes the record of one worker, which begins at offset ``start`` of its mapping."""
 
     def __init__(self, mapping: mmap.mmap, start: int) -> None:
         self._mapping = mapping
@@ -53,7 +54,7 @@ class TaskNotes:
         self._used = 0
 
     def open(self, client: bytes, first: int, low: int) -> None:
-        """Come to items from ``low`` on of a batch. Who is killed in here has begun none."""
+        """Switch to a batch's items from ``low`` on. After a kill in here, none has started."""
         latest = 1 - self.words[_LATEST]
         at = self._at = _ENTRIES[latest]
         self.words[at] = struct.unpack("=Q", client)[0]
@@ -62,11 +63,11 @@ class TaskNotes:
         self.words[_LATEST] = latest
 
     def begun(self, item: int) -> None:
-        """Note that an item is about to run."""
+        """Record that an item is about to run."""
         self.words[self._at + _BEGUN] = item + 1
 
     def ended(self, client: bytes, first: int, item: int, outcomes: bytes) -> bool:
-        """Note what came of an item; False: there is no room before clear()."""
+        """Record the outcomes of an item. Return False if the area is full until clear()."""
         begin = HEAD_BYTES + self._used
         end = begin + _HEAD.size + len(outcomes)
         if end > AREA_BYTES:
@@ -79,14 +80,13 @@ class TaskNotes:
         return True
 
     def has_left(self, item: int) -> None:
-        """What came of an item has been sent, and needs no note."""
+        """Mark an item as finished whose outcomes have already been sent."""
         self.words[self._at + _ENDED] = item + 1
 
     @property
     def has_outcomes(self) -> bool:
-        """Whether clear() has anything to do."""
         return self._used > 0
 
     def clear(self) -> None:
-        """All outcomes that were noted have been sent."""
+        """Discard the recorded outcomes, once they have all been sent."""
         self.words[_USED] = self._used = 0

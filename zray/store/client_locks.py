@@ -4,10 +4,10 @@ A client's arrays may outlive its connection: the program calls shutdown(), a fo
 its parent, or the node drops a client that keeps running. The node must not reuse their extents,
 and it cannot rely on a message from such a client.
 
-Each client therefore opens the store file anew and takes open file description (OFD) locks on it,
+Each client therefore reopens the store file and takes open file description (OFD) locks on it,
 which the kernel releases when the last descriptor and the last mapping are gone in all processes.
-The locks are on single bytes that serve as flags. One says "this client maps the store", and one
-says "it may access every extent that it was given". At an orderly close the client replaces the
+The locks are on single bytes that serve as flags. One means "this client maps the store", and one
+means "it may access every extent that it was given". At an orderly close the client replaces the
 second lock by one lock for each extent that it still reads.
 """
 
@@ -23,14 +23,14 @@ from collections.abc import Collection
 _FLOCK = struct.Struct("hhqqi4x")
 """struct flock: type, whence, start, length, pid."""
 _MAPPED, _ALL_EXTENTS = 1 << 61, 1 << 62
-"""Start of each kind of flag, beyond all extents. A client's byte is at the start plus its id."""
+"""The base offset of each kind of flag, beyond all extents. A client's byte is at base + id."""
 _EXTENT_LOCKS_MAX = 1000
 """The kernel keeps a file's locks in a linked list, so many locks take quadratic time."""
 _UNSUPPORTED = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOSYS, errno.ENOLCK)
 
 
 def reopen_locked(descriptor: int, start: int, *more: int) -> int | None:
-    """Open a file anew, read-only, with a shared lock on each of the given bytes.
+    """Reopen a file read-only, with a shared lock on each of the given bytes.
 
     Returns None if the system has no /proc or no OFD locks.
 
@@ -104,12 +104,12 @@ class ClientLocks:
         if sys.platform != "linux":
             return False
         try:
-            answer = _fcntl(self._descriptor, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, offset)
+            result = _fcntl(self._descriptor, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, offset)
         except OSError as error:
             if error.errno not in _UNSUPPORTED:
                 raise
             return False  # Clients cannot lock either, so they copy what they read.
-        return bool(_FLOCK.unpack(answer)[0] != fcntl.F_UNLCK)
+        return bool(_FLOCK.unpack(result)[0] != fcntl.F_UNLCK)
 
 
 def _flag(start: int, process: bytes) -> int:

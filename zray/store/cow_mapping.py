@@ -1,12 +1,13 @@
 """Copy-on-write mappings of the store, so that a reader's writes stay private.
 
-An Overlay maps the whole segment with MAP_PRIVATE. Reading copies nothing. The first write to a
-page makes the kernel copy it, and give_back() discards those copies when the extent's last array is
-gone. An extent has one reader at a time in each overlay, so two gets of one object do not see each
-other's writes. PageWatch detects private pages, so that unmodified pages can stay mapped.
+A CowMapping maps the whole segment with MAP_PRIVATE. Reading copies nothing. The first write to a
+page makes the kernel copy it (4 us), and release() discards those copies when the extent's last
+array is gone. An extent has one reader at a time in each mapping, so two gets of one object do not
+see each other's writes. WriteDetector finds private pages, so that unmodified pages can stay
+mapped: a new mapping for each get would cost 100 us per MB in page faults.
 
-mlockall() makes a private copy of every page, and those copies go stale when an extent is reused.
-A canary page in front of each overlay detects this.
+mlockall() makes a private copy of every page, and those copies go stale when an extent is reused. A
+canary page in front of each mapping detects this.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from zray._syscalls import libc
 from .memfd import PAGE_BYTES, memory_file
 
 _MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)
-"""Pages are counted when they are written to. Otherwise a store of more than half the memory could
+"""Charges pages only when they are written. Otherwise, a store larger than half of the memory could
 not be mapped twice."""
 _MAP_FIXED = 0x10
 _READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
@@ -33,30 +34,30 @@ _MADV_DONTNEED = 4
 _SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _MAP_FAILED = ctypes.c_void_p(-1).value
 _MINOR_FAULTS, _MAJOR_FAULTS = 6, 7
-"""Places in what getrusage returns: read by number in half the time."""
+"""Indexes into the result of getrusage(). Access by index takes half as long as by name."""
 _ENTRY_BYTES = 8
 _LOOK_BYTES = 64 << 20
-"""So much of a view is looked at with one read of the page map."""
+"""The size of the memory that one read of the page map covers."""
 _UNWRITTEN = bytes(byte for byte in range(256) if not byte & 0xC0 or byte & 0x20)
-"""Highest bytes of a page's entry that say: not there (neither 0x80 nor 0x40), or of a file (0x20).
-A page that was written to is in memory or in the swap space, and of no file."""
+"""The top bytes of page map entries that mean absent (neither 0x80 nor 0x40) or file-backed (0x20).
+A page that was written is in memory or in swap, and is not file-backed."""
 
 
 class PageWatch:
-    """Tells whether this process has written to pages of its private mappings.
+    """Detects whether this process has written to pages of its private mappings.
 
-    The first write to a page is a page fault, and the kernel counts those: as long as the count
-    stands still nothing has been written, in views of any size. Else its page map tells the two
-    kinds of pages apart, for 30 ns a page. Where one of the two does not tell the truth about a
-    page that was written to for a try, as in sandboxes that only look like Linux, every view
-    counts as written to.
+    The first write to a page causes a page fault, so nothing has been written while the process's
+    fault count is unchanged. Otherwise, /proc/self/pagemap shows which pages are private, at 30 ns
+    per page. If either source fails a self-test, as in sandboxes that emulate Linux, every view
+    counts as written.
 
-    Raises OSError where this process has no descriptor or memory left for a try: the next one may.
+    Raises:
+        OSError: the process has no descriptor or memory for the self-test. A retry may succeed.
     """
 
     def __init__(self) -> None:
         self.faults = 0
-        """How many there had been when somebody looked last."""
+        """The fault count at the last call of count_faults()."""
         self._page_map = -1
         self.canary_file = memory_file()
         """One page. A private mapping of it shows what ``canary`` shows until it is copied."""
@@ -84,14 +85,14 @@ class PageWatch:
         """Write to a private page, and return whether the write is detected."""
         page = _mapped(self.canary_file, PAGE_BYTES, _READ_WRITE, mmap.MAP_PRIVATE)
         address = ctypes.addressof(page)
-        byte = page[0]  # Now it is mapped, and not written to.
+        byte = page[0]  # Maps the page without writing to it.
         before, unwritten = self.count_faults(), not self.wrote(address, PAGE_BYTES)
         page[0] = byte + 1
         counted = self.count_faults() > before
         return unwritten and counted and self.wrote(address, PAGE_BYTES)
 
     def count_faults(self) -> int:
-        """Return how many page faults this process has had; -1 where nobody can tell."""
+        """Return the number of page faults of this process, or -1 if detection is disabled."""
         if self._page_map < 0:
             return -1
         usage: Any = getrusage(RUSAGE_SELF)
@@ -100,12 +101,7 @@ class PageWatch:
         return count
 
     def wrote(self, address: int, nbytes: int) -> bool:
-        """Return whether any page of this memory is a copy made for this process, as far as known.
-
-        Args:
-            address: of private memory.
-            nbytes: its length.
-        """
+        """Return whether this range of a private mapping may contain a copied page."""
         first, end = address // PAGE_BYTES, -(-(address + nbytes) // PAGE_BYTES)
         for start in range(first, end, _LOOK_BYTES // PAGE_BYTES):
             count = min(end - start, _LOOK_BYTES // PAGE_BYTES)
@@ -119,7 +115,7 @@ class PageWatch:
         return False
 
     def close(self) -> None:
-        """Close the descriptors; from now on every view counts as written to."""
+        """Close the descriptors. From now on, every view counts as written."""
         self._close_page_map()
         if self.canary_file >= 0:
             os.close(self.canary_file)
@@ -135,57 +131,53 @@ class Overlay:
     """One private mapping of the whole segment, or of an extent on disk."""
 
     def __init__(
-        self, descriptor: int, nbytes: int, watch: PageWatch, *, first: int = 0, at: int = 0
+        self, descriptor: int, nbytes: int, detector: PageWatch, *, first: int = 0, at: int = 0
     ) -> None:
-        """Map it.
+        """Map the file.
 
         Args:
-            descriptor: of the file; it need not be writable.
-            nbytes: how much of it: the size of the segment.
-            watch: tells which views were written to.
-            first: the offset of its first byte, as extents are named.
-            at: where that byte is in the file.
+            descriptor: the file, which need not be writable.
+            first: the extent offset of the first mapped byte.
+            at: the file offset of that byte.
 
         Raises:
-            OSError: there is no address space, or the system promises no memory that it might not
-                have (vm.overcommit_memory=2), or mlockall(MCL_FUTURE) would copy the whole file.
+            OSError: the process has no address space left, overcommit is disabled
+                (vm.overcommit_memory=2), or mlockall(MCL_FUTURE) would copy the whole file.
         """
-        self.watch = watch
+        self.watch = detector
         # mlockall() copies pages in the order of their addresses. The canary comes first, so it
         # also detects a call that another thread has not finished.
         self.memory: Any = _mapped(-1, PAGE_BYTES + nbytes, 0, mmap.MAP_PRIVATE | mmap.MAP_ANON)
         """The canary page and the file; unmapped when this and the last array over it are gone."""
         address = ctypes.addressof(self.memory)
-        map_private_over(address, watch.canary_file, PAGE_BYTES)
+        map_private_over(address, detector.canary_file, PAGE_BYTES)
         self._canary = ctypes.c_uint64.from_address(address)
         if self.is_stale():
             raise OSError(errno.EAGAIN, "this process locks all new mappings into memory")
         map_private_over(address + PAGE_BYTES, descriptor, nbytes, at)
         self.first = first - PAGE_BYTES
-        """The offset that the first byte of ``memory`` would have."""
+        """The extent offset that corresponds to the first byte of ``memory``."""
         self.address = address - self.first
-        """Where offset 0 would be."""
+        """The address that corresponds to extent offset 0."""
         self.taken: dict[int, int] = {}
-        """Offsets of extents that are being read here, each with its reader. setdefault() takes one
-        and pop() gives it back, each in one step under the GIL: readers need no lock, which the
-        garbage collector could not wait for."""
+        """The reader of each extent that is in use, by offset. setdefault() reserves an extent and
+        pop() releases it, both atomically under the GIL. There is no lock because the garbage
+        collector could not wait for one."""
 
     def is_stale(self) -> bool:
         """Return whether mlockall() has copied the pages, so that they miss later changes."""
-        watch = self.watch
-        watch.canary.value = serial = next(watch.serials)
+        detector = self.watch
+        detector.canary.value = serial = next(detector.serials)
         return self._canary.value < serial
 
     def give_back(self, offset: int, nbytes: int, faults: int) -> bool:
-        """Drop what was written to an extent whose reader is gone, and let the next one in.
+        """Discard the writes of a reader that is gone, and free the extent for the next one.
 
         Args:
-            offset: where the extent begins.
-            nbytes: how much of it was read.
-            faults: the watch's count when the reader came, or an earlier one.
+            faults: the fault count from when the reader started, or an earlier one.
 
         Returns:
-            bool: False where the pages could not be dropped: nobody else may read here then.
+            False if the pages could not be discarded. The extent then stays reserved.
         """
         if not self.put_right(offset, nbytes, faults):
             return False
@@ -193,11 +185,11 @@ class Overlay:
         return True
 
     def put_right(self, offset: int, nbytes: int, faults: int) -> bool:
-        """Drop what a reader has written; the arguments and the result are give_back()'s."""
-        watch, address = self.watch, self.address + offset
+        """Discard a reader's writes. The arguments and the result are as for release()."""
+        detector, address = self.watch, self.address + offset
         return (
-            watch.count_faults() == faults
-            or not watch.wrote(address, nbytes)
+            detector.count_faults() == faults
+            or not detector.wrote(address, nbytes)
             or not libc().madvise(address, nbytes, _MADV_DONTNEED)
         )
 

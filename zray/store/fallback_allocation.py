@@ -1,9 +1,8 @@
-"""Extents on disk: where objects are read and written that have no room in the segment.
+"""Fallback allocation: extents on disk for objects that do not fit into the segment.
 
-What    Offsets from ON_DISK on mean a sparse file of the node, beside those of spilled objects.
-        Each process opens it at its first use, and maps one extent at a time; the kernel keeps in
-        memory what it has room for.
-Never   hands out extents: brokers/objects/store.py does.
+Offsets from ON_DISK on refer to a sparse file in the node's spill directory. Each process opens the
+file on first use and maps one extent at a time, and the page cache keeps what fits into memory. The
+node allocates the extents (brokers/objects/fallback_allocator.py).
 """
 
 from __future__ import annotations
@@ -23,15 +22,11 @@ from .memfd import PAGE_BYTES, commit
 _KEEP_SIZE, _PUNCH_HOLE = 1, 2
 """Flags of fallocate(2)."""
 _PARTS_MAX = 1024
-"""Of one pwritev(2)."""
+"""The maximum number of buffers in one pwritev(2)."""
 
 
 class DiskExtents:
-    """The file of one node, as one process uses it.
-
-    Args:
-        path: of the file; the first who uses it makes it.
-    """
+    """One process's access to the node's fallback file, which the first user creates."""
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -41,7 +36,7 @@ class DiskExtents:
 
     @property
     def descriptor(self) -> int:
-        """Of the file. Raises OutOfDiskError where it can't be opened."""
+        """Return the file's descriptor. Raise OutOfDiskError if the file cannot be opened."""
         if self._descriptor < 0:
             with self._lock:
                 if self._closed:  # The node may have given this process's extents to others.
@@ -55,9 +50,10 @@ class DiskExtents:
         return self._descriptor
 
     def commit(self, offset: int, nbytes: int) -> None:
-        """Make sure that an extent has disk behind it, before its first use.
+        """Reserve disk space for an extent before its first use.
 
-        Raises OutOfDiskError where there is none left.
+        Raises:
+            OutOfDiskError: the disk is full.
         """
         try:
             commit(self.descriptor, offset - ON_DISK, nbytes)
@@ -65,11 +61,12 @@ class DiskExtents:
             raise _no_disk(self.path, nbytes, error) from error
 
     def write(self, offset: int, parts: list[bytes | memoryview]) -> None:
-        """Write bytes that follow each other, into an extent that need not be committed.
+        """Write consecutive buffers into an extent, which need not be committed.
 
-        That takes half as long as to write to a mapping, where each page is a fault of its own.
+        This takes half as long as writing through a mapping, where every page causes a fault.
 
-        Raises OutOfDiskError where there is no disk left.
+        Raises:
+            OutOfDiskError: the disk is full.
         """
         at, first = offset - ON_DISK, 0
         try:
@@ -80,16 +77,17 @@ class DiskExtents:
                 while first < len(parts) and left >= len(parts[first]):
                     left -= len(parts[first])
                     first += 1
-                if left:  # A signal has cut it short.
+                if left:  # A signal interrupted the write.
                     parts = [memoryview(parts[first])[left:], *parts[first + 1 :]]
                     first = 0
         except OSError as error:
             raise _no_disk(self.path, sum(map(len, parts)), error) from error
 
     def mapped(self, offset: int, nbytes: int) -> memoryview:
-        """Return bytes of an extent, to be read and written.
+        """Return a writable view of an extent.
 
-        Raises OutOfDiskError where they can't be mapped.
+        Raises:
+            OutOfDiskError: the extent cannot be mapped.
         """
         begin = (offset - ON_DISK) % PAGE_BYTES
         at = offset - ON_DISK - begin
@@ -100,18 +98,18 @@ class DiskExtents:
         return memoryview(mapping)[begin:]
 
     def free(self, offset: int, nbytes: int) -> None:
-        """Give the disk back that an extent has taken."""
+        """Return an extent's disk space to the file system."""
         fallocate: Any = getattr(libc(), "fallocate", None)
-        if fallocate is not None:  # Elsewhere its place is used again by the next one.
+        if fallocate is not None:  # Without it, a later extent reuses the space.
             fallocate(self.descriptor, _KEEP_SIZE | _PUNCH_HOLE, offset - ON_DISK, nbytes)
 
     def remove(self) -> None:
-        """The node ends: remove the file. Who has a part of it mapped keeps that."""
+        """Delete the file when the node exits. Existing mappings stay valid."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self.path)
 
     def close(self) -> None:
-        """Use it no more; views that are alive keep what they show."""
+        """Close the file. Existing views stay valid."""
         with self._lock:
             self._closed = True
             if self._descriptor >= 0:
@@ -121,8 +119,8 @@ class DiskExtents:
 
 def _no_disk(path: str, nbytes: int, error: OSError) -> OutOfDiskError:
     return OutOfDiskError(
-        f"the object store is full, and its spill file {path} can't take {nbytes} bytes more:"
-        f" {error.strerror or error}. Drop references and arrays you do not need, free disk space,"
-        " or start the node with another spill_directory",
+        f"the object store is full, and its spill file {path} can't take {nbytes} bytes"
+        f" more: {error.strerror or error}. Drop references and arrays you do not need,"
+        " free disk space, or start the node with another spill_directory",
         wanted_bytes=nbytes,
     )

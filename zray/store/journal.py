@@ -1,14 +1,37 @@
-"""The journal of an actor: what its next life needs to be as this one was.
+"""The journal of a recoverable actor: an append-only, memory-mapped write-ahead log.
 
-What    A file in the directory of the actor's node, mapped by its worker: records one behind the
-        other, each with a checksum. A record is there when append() returns: whatever leaves the
-        worker afterwards finds it kept, also where the worker is killed in the next instruction.
-        start_at() says with which record a reader begins; what lies before it is cut off when it
-        has grown large.
-Never   knows what a record means (actors/replay/). Outlives its actor.
+An actor with recovery="replay" or "state" must restart in the state that its callers last saw. Its
+worker therefore logs calls and checkpoints to a file in the node's directory before their replies
+leave. journal_reader.py defines the records, and actors/replay/ writes and replays them. The file
+is deleted when the actor ends.
 
-The first page has a magic number with the format, and cells of 8 bytes each, written in one store:
-a kill never leaves half of one. Records follow: length, kind, checksum, data.
+Durability. A record is written through a shared mapping, so it survives a kill of the worker as
+soon as append() returns, usually without a system call. The file is never synced: to survive the
+loss of its node, a journal is replicated. Disk space is reserved before it is mapped, so a full
+disk raises OSError instead of SIGBUS.
+
+Format. The first page is an array of 8-byte cells. Each is updated by one atomic store, so a kill
+never tears it.
+
+    0       The magic number, written last when the file is created.
+    1, 2    The offsets of the first live record and of the end of the last record.
+    3-7     The writer's progress: RUNNING, DONE, SENT, FATAL and FATAL_COUNT.
+    8       A random file id.
+    64-127  A ring of the checksums of the latest outcomes.
+
+Records follow, each with a 12-byte header: the length's low 32 bits, the kind (1 byte), the
+length's high 24 bits, and the CRC-32 of the data, seeded with the kind. The end cell advances only
+after a record is complete, so a reader never sees a partial record. A wrong checksum therefore
+means corruption, and raises DamagedJournalError.
+
+Log compaction. After a checkpoint, start_at() moves the start cell to it. Once the dead prefix
+exceeds 64 MiB, the live records are copied to a new file, which atomically replaces the old one. If
+the disk is full, the old file stays and the next checkpoint tries again.
+
+Replication. read_part() returns the bytes that a replica lacks, while the worker keeps writing. The
+last part includes the first page, which commits the replica up to that point. Compaction changes
+the file id, and replication then starts over into a temporary file, so the previous complete
+replica remains usable until the new one replaces it.
 """
 
 from __future__ import annotations
@@ -27,43 +50,45 @@ from zray.errors import InternalError
 from zray.protocol.ids import ActorId
 
 _MAGIC = b"zrjrnl\x00\x01"
-"""Its last byte is the format."""
+"""The last byte is the format version."""
 _PAGE_BYTES = mmap.PAGESIZE
 _HEAD = struct.Struct("<IBxxxI")
 _HEAD_BYTES, _pack_head, _crc32 = _HEAD.size, _HEAD.pack_into, zlib.crc32
 _STEP_BYTES = 1 << 20
-"""The disk is asked for so much at a time, so that a lack of room is an error and no SIGBUS."""
+"""The amount of disk space that is reserved and mapped at a time."""
 _LARGE_BYTES = 1 << 20
-"""Of a record of this size a reader gets a view: to copy it takes longer than all else."""
+"""A reader gets a view of a record of this size or more, because a copy would dominate its time."""
 _FIRST_STEP_BYTES = 4 * _PAGE_BYTES
-"""A new journal takes less: thousands of actors may share a worker."""
+"""A new journal reserves less, because thousands of actors may share a worker."""
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _CUT_BYTES = 64 << 20
-"""So much that no reader needs is worth a new file."""
+"""The size of the dead prefix above which the journal is compacted."""
 Record = tuple[int, bytes | memoryview]
-"""Its kind and data."""
+"""(kind, data)."""
 _START, _END, _FILE = 1, 2, 8
-"""Where readers begin, where they end, and a number that no other file of this journal has."""
+"""The cells with the start offset, the end offset and the file id."""
 RUNNING, DONE, SENT, FATAL, FATAL_LIVES = 3, 4, 5, 6, 7
-"""Cells for who writes the journal: see actors/replay/journaled_executor.py."""
+"""The cells that belong to the writer: the running call, the last finished call, the last call
+whose reply has been sent, and the call that last killed the actor, with how often in a row it did.
+"""
 DIGESTS, DIGESTS_MAX = 64, 64
-"""As many cells from there on: checksums of the last outcomes, which no record has yet."""
+"""The first cell and the size of the ring of outcome checksums that are in no record yet."""
 
 
 class DamagedJournalError(InternalError):
-    """A record is not as it was written: nothing behind it can be trusted."""
+    """The journal is corrupt, so no record from this point on can be trusted."""
 
 
 def journal_path(directory: str, actor: ActorId) -> str:
-    """Return where the journal of an actor lies, in the directory of the node it lives on."""
+    """Return the path of an actor's journal in a node's directory."""
     return os.path.join(directory, f"{actor.hex()}.journal")
 
 
 def remove_journal(directory: str, actor: ActorId) -> None:
-    """Remove the journal of an actor that has ended."""
+    """Delete the journal of an actor that has ended, with its temporary files."""
     path = journal_path(directory, actor)
     for each in (path, _successor(path), _partial(path)):
-        with contextlib.suppress(FileNotFoundError):  # It had none, or its node has ended as well.
+        with contextlib.suppress(FileNotFoundError):  # Never created, or removed with the node.
             os.unlink(each)
 
 
@@ -76,46 +101,44 @@ def _partial(path: str) -> str:
 
 
 def is_partial(path: str) -> bool:
-    """Return whether a copy of a journal is on its way here, and not whole yet."""
+    """Return whether a new replica of the journal is being received and is incomplete."""
     return os.path.exists(_partial(path))
 
 
 def drop_partial(path: str) -> None:
-    """Forget a copy that will not be whole."""
+    """Delete an incomplete replica."""
     with contextlib.suppress(FileNotFoundError):
         os.unlink(_partial(path))
 
 
 def has_begun(path: str) -> bool:
-    """Return whether there is a journal: who was killed while it made one has left none."""
+    """Return whether a journal exists. A file whose creation was interrupted does not count."""
     try:
         with open(path, "rb") as file:
-            head = file.read(_PAGE_BYTES + 1)
+            header = file.read(_PAGE_BYTES + 1)
     except FileNotFoundError:
         return False
-    return len(head) > _PAGE_BYTES or head[: len(_MAGIC)] > bytes(len(_MAGIC))
+    return len(header) > _PAGE_BYTES or header[: len(_MAGIC)] > bytes(len(_MAGIC))
 
 
 class Journal:
-    """A journal that is written to, by one worker at a time.
-
-    Args:
-        path: of its file.
+    """A journal that is open for writing. Only one worker at a time may have it open.
 
     Raises:
-        FileNotFoundError: there is none, and create was not asked for.
-        OSError: the disk has no room for it.
+        FileNotFoundError: the file does not exist, and ``create`` is false.
+        OSError: the disk is full.
     """
 
     def __init__(self, path: str, *, create: bool) -> None:
         self.path = path
         self.on_full: Callable[[OSError], None] | None = None
-        """Called where the disk has no room: it returns to have that tried again."""
+        """Called if the disk is full. The write is retried when the callback returns."""
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_TRUNC if create else 0)
         self._descriptor = os.open(path, flags, 0o600)
         self._window: mmap.mmap
         self._former: tuple[int, memoryview] | None = None
-        """The file that is the journal until start_at(): its descriptor and cells."""
+        """After begin_new_file(): the descriptor and cells of the file that is still the
+        journal."""
         try:
             self._begin(create=create)
         except BaseException:
@@ -128,25 +151,25 @@ class Journal:
             number = int.from_bytes(os.urandom(6), "big") + 1
             cells = struct.pack("=QQ40xQ", _PAGE_BYTES, _PAGE_BYTES, number)
             os.pwrite(self._descriptor, cells, 8 * _START)
-            os.pwrite(self._descriptor, _MAGIC, 0)  # Last: with it this is a journal.
+            os.pwrite(self._descriptor, _MAGIC, 0)  # Last, because it makes the file valid.
         self._open_cells()
         self._see(self.cells[_END], 0)
 
     def _open_cells(self) -> None:
         page = mmap.mmap(self._descriptor, _PAGE_BYTES)
         if page[: len(_MAGIC)] != _MAGIC:
-            raise DamagedJournalError(f"{self.path} is no journal of this release")
+            raise DamagedJournalError(f"{self.path} is not a journal of this release")
         self.cells = memoryview(page).cast("Q")
-        """Those of this module's names are the writer's own."""
+        """The first page. The caller may write the cells that have public names in this module."""
 
     def _see(self, end: int, nbytes: int) -> None:
-        """Map the file from its end on, with room for so many bytes at least."""
+        """Map the file from offset ``end`` on, with at least ``nbytes`` of reserved space."""
         base = end // _PAGE_BYTES * _PAGE_BYTES
         step = min(max(_FIRST_STEP_BYTES, base), _STEP_BYTES)
-        room = ((end - base + nbytes) // step + 1) * step
-        os.posix_fallocate(self._descriptor, base, room)
-        self._window = mmap.mmap(self._descriptor, room, offset=base)
-        self._base, self._room, self._end = base, room, end
+        capacity = ((end - base + nbytes) // step + 1) * step
+        os.posix_fallocate(self._descriptor, base, capacity)
+        self._window = mmap.mmap(self._descriptor, capacity, offset=base)
+        self._base, self._room, self._end = base, capacity, end
 
     def _make_room(self, end: int, nbytes: int) -> None:
         while True:
@@ -160,10 +183,10 @@ class Journal:
                 return
 
     def append(self, kind: int, data: bytes) -> int:
-        """Add a record; returns where it begins.
+        """Append a record and return its offset.
 
         Raises:
-            OSError: the disk has no room for it; the journal is as it was.
+            OSError: the disk is full. The journal is unchanged.
         """
         begin, nbytes = self._end, len(data)
         at = begin - self._base
@@ -179,37 +202,38 @@ class Journal:
         return begin
 
     def append_parts(self, kind: int, parts: Sequence[bytes | memoryview]) -> int:
-        """Do as append() does, of data in parts that are too large to be copied together."""
+        """Do as append() does, for data in buffers that are too large to concatenate."""
         begin, nbytes, checksum = self._end, sum(map(len, parts)), kind
         self._make_room(begin, _HEAD_BYTES + nbytes)
         for part in parts:
             checksum = _crc32(part, checksum)
         at = begin
         for part in (_head(nbytes, kind, checksum), *parts):
-            # Into a file it goes in half the time that a map of new pages takes.
+            # pwrite() takes half as long as writing to newly mapped pages.
             at = _write_at(self._descriptor, part, at)
         self._end = self.cells[_END] = at
         return begin
 
     @property
     def start(self) -> int:
-        """Where readers begin."""
+        """Return the offset of the first live record."""
         return self.cells[_START]
 
     @property
     def is_long(self) -> bool:
-        """Whether start_at() would cut what lies before the next record."""
+        """Return whether start_at() with the next record would compact the journal."""
         return self._end > _CUT_BYTES
 
     def begin_anew(self, nbytes: int) -> bool:
-        """Have all that follows written into a new file, which start_at() makes the journal.
+        """Write all further records to a new file, which start_at() makes the journal.
 
-        A large checkpoint need not be copied then when the journal is cut behind it.
+        This saves compaction from copying a large checkpoint.
 
         Args:
-            nbytes: for which it is to have room.
+            nbytes: the space to reserve in the new file.
 
-        Returns whether there is room.
+        Returns:
+            False if the disk is full. The journal is then unchanged.
         """
         partial = _successor(self.path)
         try:
@@ -230,7 +254,7 @@ class Journal:
         self._base, self._room, self._end = new._base, new._room, new._end
 
     def start_at(self, begin: int) -> None:
-        """Let readers begin with this record: what lies before it is not needed any more."""
+        """Make the record at this offset the first live one, and compact if that is worthwhile."""
         self.cells[_START] = begin
         if self._former is not None:
             (descriptor, cells), self._former = self._former, None
@@ -252,13 +276,13 @@ class Journal:
             os.unlink(partial)
             if error.errno not in _FULL:
                 raise
-            return  # The next one that is cut off is tried again: until then the file is long.
+            return  # The file stays long until the next checkpoint tries again.
         os.replace(partial, self.path)
         self.close()
         self._take(new)
 
     def _copy_to(self, new: Journal, begin: int) -> None:
-        """Copy what is needed into a new file, which is to take the place of this one."""
+        """Copy the live records into the file that will replace this one."""
         left, at = self._end - begin, begin
         os.posix_fallocate(new._descriptor, _PAGE_BYTES, left)
         while at < self._end:
@@ -271,42 +295,41 @@ class Journal:
         new._see(new.cells[_END], 0)
 
     def records(self) -> Iterator[Record]:
-        """Yield (kind, data) of each record that a reader needs.
+        """Yield (kind, data) for each live record.
 
         Raises:
-            DamagedJournalError: one is not as it was written.
+            DamagedJournalError: a record is corrupt.
         """
         return _records(self.path, self._descriptor, self.cells[_START], self.cells[_END])
 
     def close(self) -> None:
-        """Let go of the file, which stays."""
         os.close(self._descriptor)
 
     def rest(self) -> None:
-        """Let go of the file until open_again() is called."""
+        """Release the file's descriptors until resume() is called."""
         if self._descriptor >= 0:
             self.close()
             self._descriptor = -1
-            del self.cells, self._window  # They have descriptors as well.
+            del self.cells, self._window  # Each mapping holds a descriptor too.
 
     def open_again(self) -> None:
-        """Go on after a rest, if there was one.
+        """Reopen the file if it was suspended.
 
         Raises:
-            FileNotFoundError: the journal has gone meanwhile.
+            FileNotFoundError: the journal has been deleted in the meantime.
         """
         if self._descriptor < 0:
             self._descriptor = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
             self._begin(create=False)
 
 
-def _copy_cells(former: memoryview, new: memoryview) -> None:
+def _copy_cells(previous: memoryview, new: memoryview) -> None:
     for cell in (RUNNING, DONE, SENT, FATAL, FATAL_LIVES):
-        new[cell] = former[cell]
+        new[cell] = previous[cell]
 
 
 def _is_without_room(error: OSError, partial: str) -> bool:
-    """Remove what was begun, and return False where there was no room for it; else raise."""
+    """Delete an unfinished file. Return False if the disk was full, and raise otherwise."""
     with contextlib.suppress(FileNotFoundError):
         os.unlink(partial)
     if error.errno not in _FULL:
@@ -315,69 +338,69 @@ def _is_without_room(error: OSError, partial: str) -> bool:
 
 
 def _head(nbytes: int, kind: int, checksum: int) -> bytes:
-    """Return the head of any record: what 32 bits don't hold of its length follows the kind."""
-    head = bytearray(_HEAD.pack(nbytes & 0xFFFFFFFF, kind, checksum))
-    head[5:8] = (nbytes >> 32).to_bytes(3, "little")
-    return bytes(head)
+    """Return the header of a record whose length may exceed 32 bits."""
+    header = bytearray(_HEAD.pack(nbytes & 0xFFFFFFFF, kind, checksum))
+    header[5:8] = (nbytes >> 32).to_bytes(3, "little")
+    return bytes(header)
 
 
-def _read_head(head: bytes) -> tuple[int, int, int]:
+def _read_head(header: bytes) -> tuple[int, int, int]:
     """Return (length, kind, checksum)."""
-    nbytes, kind, checksum = _HEAD.unpack(head.ljust(_HEAD_BYTES))
-    return nbytes | int.from_bytes(head[5:8], "little") << 32, kind, checksum
+    nbytes, kind, checksum = _HEAD.unpack(header.ljust(_HEAD_BYTES))
+    return nbytes | int.from_bytes(header[5:8], "little") << 32, kind, checksum
 
 
 @frozen
 class Part:
-    """What a journal has that its copy lacks, or the first of it."""
+    """A range of bytes that a replica of a journal lacks."""
 
     file: int
-    """Which file it is of: one that was cut begins anew."""
+    """The id of the source file. Compaction changes it, and replication then starts over."""
     is_first: bool
     begin: int
     data: bytes
     page: bytes
-    """The first page, where the copy is whole with this; else empty."""
+    """The first page if this part completes the replica, and otherwise empty."""
     done: int
-    """How many calls have ended by that page."""
+    """The number of finished calls according to that page."""
     begun: int
-    """The call that runs, or has run last."""
+    """The call that is running, or that ran last."""
 
 
 def read_part(path: str, file: int, end: int, nbytes_max: int) -> Part:
-    """Return what follows the end of a copy.
+    """Return the next part for a replica. The worker may be writing to the journal.
 
     Args:
-        path: of the journal, which its worker may write to meanwhile.
-        file: that the copy is of; 0: there is none.
-        end: of the copy.
-        nbytes_max: more is another part.
+        file: the id of the file that the replica was copied from, or 0 if there is no replica.
+        end: the end offset of the replica.
+        nbytes_max: the maximum size of the part's data.
     """
     with open(path, "rb", buffering=0) as journal:
-        # First what has ended, then the end: all that had ended by then lies before it.
+        # Read the progress cells before the end offset, so that the range covers every finished
+        # call.
         page = os.pread(journal.fileno(), _PAGE_BYTES, 0)
         bounds = os.pread(journal.fileno(), 16, 8 * _START)
-        start, whole = struct.unpack("=QQ", bounds)
-        # Not its inode: a file that takes this one's place may have that of the one before.
-        (now,) = struct.unpack_from("=Q", page, 8 * _FILE)
-        is_first = now != file
+        start, journal_end = struct.unpack("=QQ", bounds)
+        # The inode would not identify the file, because a replacement may reuse an earlier inode.
+        (file_id,) = struct.unpack_from("=Q", page, 8 * _FILE)
+        is_first = file_id != file
         begin = max(start, _PAGE_BYTES if is_first else end)
-        data = os.pread(journal.fileno(), min(nbytes_max, whole - begin), begin)
-        is_whole = begin + len(data) == whole
-        page = page[: 8 * _START] + bounds + page[8 * _END + 8 :] if is_whole else b""
-        begun, done = struct.unpack_from("=QQ", page, 8 * RUNNING) if is_whole else (0, 0)
-        return Part(now, is_first, begin, data, page, done, begun)
+        data = os.pread(journal.fileno(), min(nbytes_max, journal_end - begin), begin)
+        is_complete = begin + len(data) == journal_end
+        page = page[: 8 * _START] + bounds + page[8 * _END + 8 :] if is_complete else b""
+        started, done = struct.unpack_from("=QQ", page, 8 * RUNNING) if is_complete else (0, 0)
+        return Part(file_id, is_first, begin, data, page, done, started)
 
 
 def read_progress(path: str) -> tuple[int, int]:
-    """Return how many calls have ended, as the journal has it, and which one runs."""
+    """Return the number of finished calls and the number of the running call."""
     with open(path, "rb", buffering=0) as journal:
-        begun, done = struct.unpack("=QQ", os.pread(journal.fileno(), 16, 8 * RUNNING))
-        return done, begun
+        started, done = struct.unpack("=QQ", os.pread(journal.fileno(), 16, 8 * RUNNING))
+        return done, started
 
 
 def _write_at(descriptor: int, data: bytes | memoryview, at: int) -> int:
-    """Write all of it; returns where it ends."""
+    """Write all of the data at an offset, and return the offset after it."""
     left = memoryview(data)
     while left:
         written = os.pwrite(descriptor, left, at)
@@ -386,37 +409,36 @@ def _write_at(descriptor: int, data: bytes | memoryview, at: int) -> int:
 
 
 def write_part(path: str, part: Part) -> None:
-    """Add a part to a copy, which takes the place of the last whole one when it is whole."""
+    """Add a part to a replica. A new replica replaces the old one only once it is complete."""
     partial = _partial(path)
-    is_anew = part.is_first or is_partial(path)
+    is_new_replica = part.is_first or is_partial(path)
     flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | (os.O_TRUNC if part.is_first else 0)
-    descriptor = os.open(partial if is_anew else path, flags, 0o600)
+    descriptor = os.open(partial if is_new_replica else path, flags, 0o600)
     try:
         _write_at(descriptor, part.data, part.begin)
         _write_at(descriptor, part.page, 0)
     finally:
         os.close(descriptor)
-    if is_anew and part.page:
+    if is_new_replica and part.page:
         os.replace(partial, path)
 
 
 def read_journal(path: str, *, whole: bool = False, kind: int = 0) -> Iterator[Record]:
-    """Yield (kind, data) of each record of a journal that others may write to meanwhile.
+    """Yield (kind, data) for each record of a journal, which its worker may be writing to.
 
     Args:
-        path: of the journal.
-        whole: also those that the next life does not need, as far as they are there.
-        kind: of all records that are wanted; 0: of whichever kind.
+        whole: also yield the dead records that have not been compacted yet.
+        kind: the only kind of record to yield, or 0 for all kinds.
 
     Raises:
-        FileNotFoundError: there is none.
-        DamagedJournalError: it is no journal, or a record is not as it was written.
+        FileNotFoundError: the journal does not exist.
+        DamagedJournalError: the file is not a journal, or a record is corrupt.
     """
     with open(path, "rb") as file:
-        head = file.read(_PAGE_BYTES)
-        if head[: len(_MAGIC)] != _MAGIC:
-            raise DamagedJournalError(f"{path} is no journal of this release")
-        start, end = struct.unpack_from("=QQ", head, 8 * _START)
+        header = file.read(_PAGE_BYTES)
+        if header[: len(_MAGIC)] != _MAGIC:
+            raise DamagedJournalError(f"{path} is not a journal of this release")
+        start, end = struct.unpack_from("=QQ", header, 8 * _START)
         yield from _records(path, file.fileno(), _PAGE_BYTES if whole else start, end, kind=kind)
 
 
@@ -427,19 +449,21 @@ def _records(
     if start == end:
         return
     if not _PAGE_BYTES <= start < end <= os.fstat(descriptor).st_size:
-        raise DamagedJournalError(f"{path} is damaged: it says that it has bytes {start} to {end}")
-    # It is unmapped when nobody has a view of it any more.
+        raise DamagedJournalError(
+            f"{path} is damaged: its header gives the invalid range of bytes {start} to {end}"
+        )
+    # The mapping is removed when its last view is gone.
     content = mmap.mmap(descriptor, end - base, prot=mmap.PROT_READ, offset=base)
     view = memoryview(content)
     at, end = start - base, end - base
     while at < end:
-        nbytes, found, checksum = _read_head(content[at : at + _HEAD_BYTES])
-        if kind and found != kind and at + _HEAD_BYTES + nbytes <= end:
+        nbytes, record_kind, checksum = _read_head(content[at : at + _HEAD_BYTES])
+        if kind and record_kind != kind and at + _HEAD_BYTES + nbytes <= end:
             at += _HEAD_BYTES + nbytes
             continue
-        place = slice(at + _HEAD_BYTES, at + _HEAD_BYTES + nbytes)
-        data = view[place] if nbytes >= _LARGE_BYTES else content[place]
-        if len(data) != nbytes or _crc32(data, found) != checksum:
+        span = slice(at + _HEAD_BYTES, at + _HEAD_BYTES + nbytes)
+        data = view[span] if nbytes >= _LARGE_BYTES else content[span]
+        if len(data) != nbytes or _crc32(data, record_kind) != checksum:
             raise DamagedJournalError(f"{path} is damaged at byte {base + at}")
         at += _HEAD_BYTES + nbytes
-        yield found, data
+        yield record_kind, data

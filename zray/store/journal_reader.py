@@ -1,8 +1,8 @@
-"""What a journal says of an actor: its last checkpoint, and the calls that ended after it.
+"""The record types of a journal, and the parser that yields the last checkpoint and later calls.
 
-What    The kinds of records, and the one way to read them. Calls are numbered from 1 over all lives
-        of the actor. A life that begins writes over what the one before it had not ended.
-Never   runs a call, or unpickles anything.
+Calls are numbered from 1 across all incarnations of the actor. A new incarnation reuses the numbers
+of the calls that its predecessor had not finished, and its records replace theirs. This module
+never unpickles.
 """
 
 from __future__ import annotations
@@ -17,53 +17,51 @@ from zray.protocol.packing import packb, unpackb
 from .journal import Record
 
 BIRTH = 1
-"""[the seed of random numbers, the id of the class, the arguments of __init__]."""
+"""[random seed, class id, arguments of __init__]."""
 CALLS = 2
-"""[number of the first, [[client, its number, method, returns, arguments], ...], checksums of the
-outcomes of the calls before it]: these are to run."""
+"""Calls that are about to run: [number of the first, [[client, client's call number, method,
+returns, arguments], ...], checksums of the outcomes of the preceding calls]."""
 VALUE = 3
-"""[number of a call, what the system has told it]: a time, say. The call 0 is __init__."""
+"""[call number, a nondeterministic value that the call read, such as the time]. Call 0 is
+__init__."""
 CANCELLED = 4
-"""[number of a call]: it never ran."""
+"""[call number] of a call that never ran."""
 CHECKPOINT = 5
-"""[calls before it, last number by client, replies that may not have left, random numbers, state,
-whether the last call has dealt with others: it can't run again]."""
+"""[number of preceding calls, last call number by client, replies that may be unsent, RNG state,
+actor state, whether the last call interacted with other processes and so cannot be replayed]."""
 REFUSAL = 6
-"""Why nothing behind this can be had again: the state could not be pickled when it had to be."""
+"""The reason why later calls cannot be recovered: a required checkpoint could not be pickled."""
 KNOWN = 7
-"""[number of a call, calls that may come again by maker and position, [[maker, the first, the end],
-...]]: up to that call these are known as well, and those forgotten. See
-actors/replay/dedup_table.py."""
+"""An update of the call deduplication table (actors/replay/dedup_table.py): [call number, added
+calls by parent task and position, removed ranges as [[parent task, first, end], ...]]."""
 ALL_KNOWN = 9
-"""[number of a call, calls as above]: in place of what was said before."""
+"""[call number, calls as above]: a snapshot of that table, which replaces all earlier updates."""
 UNFINISHED = 10
-"""How the results are made that the state in the next checkpoint awaits:
-actors/replay/pending_refs.py."""
+"""The pending tasks that the next checkpoint's state waits for (actors/replay/pending_refs.py)."""
 HELD = 11
-"""[objects]: what the next checkpoint refers to, or the next calls take. Only written where another
-node may begin the next life: it keeps them until then."""
+"""[objects] that the next checkpoint or the next calls refer to. It is written only if the actor
+may restart on another node, which keeps the objects alive until then."""
 _APART = 0
-"""How a CHECKPOINT begins whose state lies behind the other fields, as it is: their length follows.
-msgpack would copy it, and takes no more than 4 GiB."""
+"""The first byte of a CHECKPOINT with an out-of-band state. The length of the packed fields, those
+fields and the raw state follow. msgpack would copy the state, and is limited to 4 GiB."""
 _OF_KNOWN = (KNOWN, ALL_KNOWN)
 
 
 def large_checkpoint(
     fields: tuple[Any, ...], state: list[bytes | memoryview], *, is_final: bool
 ) -> list[bytes | memoryview]:
-    """Return the data of a CHECKPOINT in parts: packed in one piece it would be copied twice.
+    """Return the data of a CHECKPOINT as a list of buffers, which saves two copies of the state.
 
     Args:
-        fields: the four that stand before the state.
-        state: in parts.
-        is_final: the last field.
+        fields: the four fields before the state.
+        is_final: the field after the state.
     """
     packed = packb((*fields, is_final))
     return [bytes([_APART]) + len(packed).to_bytes(8, "big") + packed, *state]
 
 
 def _apart(data: bytes | memoryview) -> list[Any]:
-    """Return the fields of a checkpoint that large_checkpoint() has made."""
+    """Return the fields of a checkpoint that large_checkpoint() has encoded."""
     end = 9 + int.from_bytes(data[1:9], "big")
     *fields, is_final = unpackb(data[9:end], strict_map_key=False)
     return [*fields, data[end:], is_final]
@@ -71,22 +69,18 @@ def _apart(data: bytes | memoryview) -> list[Any]:
 
 @define
 class PastCall:
-    """One call, as the journal has it."""
+    """A call in the journal."""
 
     row: list[Any]
-    """[client, its number, method, returns, arguments]."""
+    """[client, client's call number, method, returns, arguments]."""
     values: list[Any]
     digest: int | None = None
-    """None: the life ended before it was written."""
+    """The checksum of the outcome, or None if the incarnation ended before it was written."""
     is_cancelled: bool = False
 
 
 class Past:
-    """All that a journal has.
-
-    Args:
-        records: of kind and data.
-    """
+    """The parsed contents of a journal."""
 
     def __init__(self, records: Iterable[Record]) -> None:
         self.seed = 0
@@ -95,46 +89,46 @@ class Past:
         """The number of calls[0]."""
         self.refusal = ""
         self.values: list[Any] = []
-        """What the system has told __init__."""
+        """The nondeterministic values that __init__ read."""
         self.calls: list[PastCall] = []
-        """Those behind the checkpoint; the last ones may not have ended, or not have begun."""
+        """The calls after the checkpoint. The last ones may not have finished, or even started."""
         self.unfinished: list[Any] = []
         self._unfinished: list[Any] = []
-        """Of the next checkpoint."""
+        """The pending tasks of the next checkpoint."""
         self.known: list[tuple[int, Any]] = []
-        """What is said of calls that may come again, by kind: a checkpoint does not end it."""
+        """The deduplication records with their kinds. A checkpoint does not reset them."""
         self.class_id = self.arguments = b""
-        """Of __init__; empty where the journal begins later."""
+        """The class and arguments of __init__. Both are empty if the journal starts later."""
         for kind, data in records:
             self._add(kind, data)
 
     @classmethod
     def chapters(cls, records: Iterable[Record]) -> Iterator[Past]:
-        """Yield what lies between one checkpoint and the next, from the first record on."""
-        chapter = cls(())
+        """Yield the contents between each checkpoint and the next, from the first record on."""
+        interval = cls(())
         for kind, data in records:
             if kind == CHECKPOINT:
-                yield chapter
-                chapter = cls(((kind, data),))
+                yield interval
+                interval = cls(((kind, data),))
             else:
-                chapter._add(kind, data)
-        yield chapter
+                interval._add(kind, data)
+        yield interval
 
     def _add(self, kind: int, data: bytes | memoryview) -> None:
         if kind == CHECKPOINT and data[0] == _APART:
-            found = _apart(data)
+            fields = _apart(data)
         else:
-            found = unpackb(data, strict_map_key=False)
+            fields = unpackb(data, strict_map_key=False)
         if kind in _OF_KNOWN:
-            self.known.append((kind, found))
+            self.known.append((kind, fields))
         else:
-            self._READ[kind](self, found)
+            self._READ[kind](self, fields)
 
-    def _birth(self, found: list[Any]) -> None:
-        self.seed, self.class_id, self.arguments = found
+    def _birth(self, fields: list[Any]) -> None:
+        self.seed, self.class_id, self.arguments = fields
 
-    def _calls(self, found: list[Any]) -> None:
-        first, rows, packed = found
+    def _calls(self, fields: list[Any]) -> None:
+        first, rows, packed = fields
         del self.calls[first - self.first :]
         digests = array("I", packed)
         if digests:
@@ -142,8 +136,8 @@ class Past:
                 call.digest = digest
         self.calls += [PastCall(row, []) for row in rows]
 
-    def _value(self, found: list[Any]) -> None:
-        number, value = found
+    def _value(self, fields: list[Any]) -> None:
+        number, value = fields
         (self.calls[number - self.first].values if number else self.values).append(value)
 
     def _cancelled(self, number: int) -> None:
@@ -152,18 +146,18 @@ class Past:
     def _begun(self, rows: list[Any]) -> None:
         self._unfinished = rows
 
-    def _checkpoint(self, found: list[Any]) -> None:
-        self.checkpoint = found
+    def _checkpoint(self, fields: list[Any]) -> None:
+        self.checkpoint = fields
         self.unfinished, self._unfinished = self._unfinished, []
-        self.first = found[0] + 1
+        self.first = fields[0] + 1
         self.refusal = ""
         self.calls = []
 
     def _held(self, objects: list[bytes]) -> None:
-        """Whoever restores the state or runs the calls finds them there."""
+        """Ignore the record: the state and the calls contain the same references."""
 
-    def _refusal(self, why: str) -> None:
-        self.refusal = why
+    def _refusal(self, reason: str) -> None:
+        self.refusal = reason
 
     _READ: ClassVar[dict[int, Callable[[Past, Any], None]]] = {
         BIRTH: _birth,

@@ -1,9 +1,8 @@
-"""Until when actors may run: one page that a node writes and its zygote reads.
+"""The expiry times of actor leases, in shared memory that a node writes and its zygote reads.
 
-What    A memory file of slots, each the end of a lease in monotonic seconds. The node moves ends
-        forward; the zygote, which goes on when the node process stands still, looks at them and
-        stops what has none left.
-Never   knows who has which slot; blocks.
+The table is used for fencing. Each slot holds the expiry of one lease in monotonic seconds. The
+node extends the leases, and the zygote pauses the workers whose lease has expired. The zygote is a
+separate process, so this works even while the node process is stalled.
 """
 
 from __future__ import annotations
@@ -14,47 +13,45 @@ import os
 from .memfd import memory_file, reopen_read_only
 
 SLOTS = 4096
-"""One for each node that actors here have their home at."""
+"""The number of slots. Each owner node with actors on this node takes one."""
 
 _SLOT_BYTES = 8
 
 
 class LeaseTable:
-    """The table in one process.
+    """One process's mapping of the table.
 
     Args:
-        descriptor: of the memory file; closed here, since a mapping keeps its own.
-        writable: False maps it for reading, and not into forked children.
+        descriptor: the memory file. The constructor closes it, because the mapping keeps its own.
+        writable: if False, the mapping is read-only and forked children do not inherit it.
     """
 
     def __init__(self, descriptor: int, *, writable: bool) -> None:
         self.read_only_fd = reopen_read_only(descriptor) if writable else -1
-        """To be passed on to who only reads it, and then closed."""
+        """A descriptor to pass to the reader."""
         protection = mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0)
         self._mapping = mmap.mmap(descriptor, SLOTS * _SLOT_BYTES, mmap.MAP_SHARED, protection)
         os.close(descriptor)
         if not writable and hasattr(mmap, "MADV_DONTFORK"):
             self._mapping.madvise(mmap.MADV_DONTFORK)
-        # Aligned to its size: no reader ever sees one half of a new value.
+        # The slots are aligned, so a reader never sees a torn value.
         self._ends = memoryview(self._mapping).cast("d")
 
     @classmethod
     def create(cls) -> LeaseTable:
-        """Make a table in which no lease stands."""
+        """Create a table in which all leases are expired."""
         descriptor = memory_file()
         os.ftruncate(descriptor, SLOTS * _SLOT_BYTES)
         return cls(descriptor, writable=True)
 
-    def set_end(self, slot: int, end: float) -> None:
-        """Say until when what is under a slot may run, in monotonic seconds."""
-        self._ends[slot] = end
+    def set_end(self, slot: int, expiry: float) -> None:
+        """Set the expiry of a slot's lease, in monotonic seconds."""
+        self._ends[slot] = expiry
 
     def end(self, slot: int) -> float:
-        """Return until when what is under a slot may run."""
         return self._ends[slot]
 
     def close(self) -> None:
-        """Unmap it."""
         self._ends.release()
         self._mapping.close()
         if self.read_only_fd >= 0:

@@ -1,8 +1,6 @@
-"""Files in memory: made, sealed, and given memory step by step.
+"""Creates, seals and commits anonymous memory files.
 
-What    memory_file() makes one without a name. commit() puts memory behind a part of it, so that a
-        lack of memory is an error here and not a SIGBUS at whoever writes there.
-Never   maps anything.
+Committing memory before it is written turns a lack of memory into an error instead of a SIGBUS.
 """
 
 from __future__ import annotations
@@ -17,15 +15,15 @@ from zray._syscalls import MFD_ALLOW_SEALING, MFD_CLOEXEC, MFD_NOEXEC_SEAL, UNSU
 
 PAGE_BYTES = mmap.PAGESIZE
 _STEP_BYTES = 64 << 20
-"""20 to 50 ms of new memory in one system call."""
+"""The memory committed by one system call, which takes 20 to 50 ms."""
 
 
 def memory_file() -> int:
-    """A file in memory without a name, so that nothing is left behind by any death.
+    """Create an anonymous memory file, which no crash can leave behind.
 
-    Where the system has no such files, it is one in the temporary folder, without a name as well.
+    If the system has no memfd_create(), the result is an unlinked temporary file.
     """
-    # A kernel may insist on the first flag (vm.memfd_noexec), and one before Linux 6.3 refuses it.
+    # A kernel may require MFD_NOEXEC_SEAL (vm.memfd_noexec), but Linux before 6.3 rejects it.
     for flags in (MFD_NOEXEC_SEAL, 0):
         try:
             return _syscalls.memfd_create("zray-store", flags | MFD_CLOEXEC | MFD_ALLOW_SEALING)
@@ -37,16 +35,16 @@ def memory_file() -> int:
 
 
 def seal(fd: int) -> None:
-    """Forbid every process to change the size: a mapping beyond the end is a SIGBUS."""
+    """Forbid changes of the file's size, because an access beyond the end is a SIGBUS."""
     try:
         _syscalls.seal_size(fd)
     except OSError as error:
-        if error.errno not in UNSUPPORTED:  # A file in the temporary folder has no seals.
+        if error.errno not in UNSUPPORTED:  # A temporary file cannot be sealed.
             raise
 
 
 def reopen_read_only(fd: int) -> int:
-    """A descriptor that cannot be mapped writable, where /proc can make one."""
+    """Return a descriptor that cannot be mapped writable, or a duplicate if /proc is missing."""
     try:
         return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -54,14 +52,14 @@ def reopen_read_only(fd: int) -> int:
 
 
 def commit(fd: int, offset: int, nbytes: int) -> None:
-    """Put memory behind a part of a file.
+    """Allocate the memory for a range of a file.
 
-    A signal ends the system call, which then takes back all that it has done. So a step that was
-    interrupted is repeated with half the size: a profiler that interrupts every millisecond would
-    else let none end. Signal handlers run between the steps, and what they raise ends this.
+    A signal interrupts the system call, which then undoes its work. An interrupted step is
+    therefore retried with half the size. Otherwise, a profiler that signals every millisecond would
+    prevent all progress. Signal handlers run between the steps, and their exceptions propagate.
 
     Raises:
-        OSError: there is no memory, or the part is not one of the file.
+        OSError: there is no memory, or the range is outside the file.
     """
     allocate = libc().posix_fallocate
     end, step = offset + nbytes, _STEP_BYTES

@@ -1,11 +1,12 @@
-"""The node's shared memory segment.
+"""The shared-memory segment of a node's object store.
 
-What    One memory file of the store's whole capacity, sparse and sealed against shrinking, made by
-        the node and passed to its processes as two descriptors. Producers write through a
-        writable mapping; `readers` have views of their own; readable() is for who only copies the
-        bytes on. What has no room in it lies on disk (fallback_allocation.py), by other offsets.
-Never   hands out memory: brokers/objects/allocator.py does. Never touches a page that was not
-        committed, because the lack of memory would then be a SIGBUS instead of an error.
+The segment is one sparse, sealed memory file with the store's whole capacity. The node creates it
+and passes a writable and a read-only descriptor to its processes. Producers write through a shared
+mapping, and consumers get copy-on-write views from ``readers``. Offsets from ON_DISK on refer to
+the fallback file instead (fallback_allocation.py).
+
+A page must be committed before it is touched. Otherwise, a lack of memory would be a SIGBUS instead
+of an error.
 """
 
 from __future__ import annotations
@@ -33,33 +34,29 @@ from .views import Readers
 _MADV_POPULATE_WRITE = 23
 _TOUCHED_MAX = 10_000
 _PREFAULT_STEP_BYTES = 4 << 20
-"""One system call of the prefault thread: 1 ms, so that commits of others get their turn."""
+"""One system call of the prefault thread: about 1 ms, so that other commits are not delayed."""
 
 _NO_SPACE = (errno.ENOSPC, errno.ENOMEM, errno.EDQUOT, errno.EFBIG)
 
 
 _CAPACITY_SHARE = 0.3
-"""Of memory, as in Ray. The rest is for the heaps of workers and for the page cache of spilling."""
+"""The default share of memory, as in Ray. The rest is for worker heaps and for the page cache."""
 _CAPACITY_BYTES_MIN = 64 << 20
 _CAPACITY_BYTES_MAX = 200 << 30
 
 
 def default_capacity_bytes(memory_bytes: int) -> int:
-    """Return the size of a store that nobody gave a size: 30 % of memory, 64 MiB to 200 GiB.
-
-    Args:
-        memory_bytes: what this node may use, as zray.host.resources.detect_memory_bytes tells it.
-    """
+    """Return the default size of a store: 30 % of the node's memory, from 64 MiB to 200 GiB."""
     share = int(memory_bytes * _CAPACITY_SHARE)
     bounded = min(max(share, _CAPACITY_BYTES_MIN), _CAPACITY_BYTES_MAX)
     return bounded // PAGE_BYTES * PAGE_BYTES
 
 
 class Segment:
-    """The store's memory in this process. Use create() in the node and attach() elsewhere."""
+    """One process's access to the segment. The node calls create(), other processes attach()."""
 
     def __init__(self, rw_fd: int, ro_fd: int, capacity_bytes: int, disk: DiskExtents) -> None:
-        """Keep the descriptors; nothing is mapped before it is used."""
+        """Take ownership of the descriptors. The segment is mapped on first use."""
         self.disk = disk
         self.capacity_bytes = capacity_bytes
         self._rw_fd = rw_fd
@@ -67,9 +64,9 @@ class Segment:
         self._lock = threading.Lock()
         self._writable: memoryview | None = None
         self._mapping: mmap.mmap
-        """What _writable is a view of."""
+        """The mapping that _writable is a view of."""
         self._touched: dict[int, int] = {}
-        """Extents written by this process, whose pages are in its tables: offset to bytes."""
+        """The size of each extent that is already in this process's page tables, by offset."""
         self._readable: mmap.mmap | None = None
         self.client_locks = ClientLocks(rw_fd)
         self.room = MemoryRoom()
@@ -82,11 +79,11 @@ class Segment:
 
     @classmethod
     def create(cls, capacity_bytes: int, disk_path: str = "") -> Segment:
-        """Make the memory file. It takes no memory until extents are committed.
+        """Create the memory file. It uses no memory until extents are committed.
 
         Args:
-            capacity_bytes: size of the store, rounded up to whole pages.
-            disk_path: of the file for what has no room.
+            capacity_bytes: the size of the store, which is rounded up to whole pages.
+            disk_path: the path of the fallback file.
 
         Raises:
             ObjectStoreFullError: the system refuses a file of this size.
@@ -103,11 +100,11 @@ class Segment:
 
     @classmethod
     def attach(cls, rw_fd: int, ro_fd: int, capacity_bytes: int, disk_path: str = "") -> Segment:
-        """Use the segment of the node through the descriptors it passed; close() closes them."""
+        """Open the node's segment with the descriptors that it passed. close() closes them."""
         return cls(rw_fd, ro_fd, capacity_bytes, DiskExtents(disk_path))
 
     def fds(self) -> tuple[int, int]:
-        """Return the descriptors (writable, read-only), to be passed on and not to be closed."""
+        """Return the writable and the read-only descriptor. The caller must not close them."""
         return self._rw_fd, self._ro_fd
 
     # -- access ------------------------------------------------------------------------------
@@ -134,16 +131,16 @@ class Segment:
         return view[offset : offset + nbytes]
 
     def _touch(self, offset: int, nbytes: int) -> None:
-        """Enter an extent's pages into this process's tables at once: half the cost of faults."""
+        """Populate the page tables for an extent in one call, at half the cost of page faults."""
         if len(self._touched) >= _TOUCHED_MAX:
             self._touched.clear()
         self._touched[offset] = nbytes
         start = offset - offset % PAGE_BYTES
-        with contextlib.suppress(OSError):  # Not before Linux 5.14: the faults come one by one.
+        with contextlib.suppress(OSError):  # Before Linux 5.14, pages fault one by one.
             self._mapping.madvise(_MADV_POPULATE_WRITE, start, offset + nbytes - start)
 
     def readable(self, offset: int, nbytes: int) -> memoryview:
-        """Return the extent's bytes, read-only, for as long as the extent is known to stay."""
+        """Return a read-only view, which is valid only while the extent stays allocated."""
         if offset >= ON_DISK:
             return self.disk.mapped(offset, nbytes).toreadonly()
         mapped = self._readable
@@ -152,11 +149,11 @@ class Segment:
         return memoryview(mapped)[offset : offset + nbytes]
 
     def copied(self, offset: int, nbytes: int) -> bytes:
-        """Return the extent's bytes as they are now, whatever becomes of it."""
+        """Return a copy of the extent's bytes."""
         return bytes(self.readable(offset, nbytes))
 
     def fill(self, offset: int, nbytes: int, value: bytes | memoryview) -> bool:
-        """Write a value that takes all of these bytes; False where it has another length."""
+        """Write a value into an extent. Return False if its length is not ``nbytes``."""
         if len(value) != nbytes:
             return False
         self.writable(offset, nbytes)[:] = value
@@ -190,10 +187,10 @@ class Segment:
             ) from error
 
     def map_all(self) -> None:
-        """Map what reading and writing need, so that neither can fail later for want of it.
+        """Create both mappings now, so that later reads and writes cannot fail to map.
 
         Raises:
-            ObjectStoreFullError: there is no address space, or no descriptor left.
+            ObjectStoreFullError: the process is out of address space or descriptors.
         """
         self._map_writable()
         self._map_readable()
@@ -201,19 +198,20 @@ class Segment:
     # -- pages -------------------------------------------------------------------------------
 
     def commit(self, offset: int, nbytes: int) -> None:
-        """Make sure that the extent has memory behind it, before its first use.
+        """Allocate the memory of an extent before its first use.
 
-        Takes 0.8 us a page of 4 KiB for new pages, 0.1 us for those that exist; lets go of the GIL.
+        This takes 0.8 us for each new 4 KiB page and 0.1 us for each existing one, and releases the
+        GIL.
 
         Raises:
-            ObjectStoreFullError: the machine or its cgroup has no memory left, or so little that
-                the kernel would soon kill somebody for it.
+            ObjectStoreFullError: the host or a cgroup has no memory left, or so little that the OOM
+                killer would soon act.
         """
         if offset >= ON_DISK:
             self.disk.commit(offset, nbytes)
             return
         shortage = self.room.shortage(nbytes)
-        if shortage:  # Only then it is worth a look how much of it is new.
+        if shortage:  # Finding the uncommitted part is only worthwhile now.
             missing_bytes = sum(size for _offset, size in self.holes(offset, nbytes))
             shortage = self.room.shortage(missing_bytes) if missing_bytes else ""
         if shortage:
@@ -230,11 +228,11 @@ class Segment:
             raise _full(error, nbytes, self.capacity_bytes) from error
 
     def holes(self, offset: int, nbytes: int) -> list[tuple[int, int]]:
-        """Return the parts (offset, bytes) of an extent that have no memory behind them.
+        """Return the uncommitted ranges of an extent as (offset, bytes).
 
-        They are left by a process that was killed, or found no memory, before its commit.
+        A process leaves such holes if it is killed, or runs out of memory, before its commit.
         """
-        found: list[tuple[int, int]] = []
+        holes: list[tuple[int, int]] = []
         at, end = offset, offset + nbytes
         try:
             while (at := os.lseek(self._rw_fd, at, os.SEEK_HOLE)) < end:
@@ -243,22 +241,21 @@ class Segment:
                 except OSError as error:
                     if error.errno != errno.ENXIO:
                         raise
-                    after = end  # Nothing but a hole up to the end of the file.
-                found.append((at, after - at))
+                    after = end  # The hole extends to the end of the file.
+                holes.append((at, after - at))
                 at = after
         except (AttributeError, OSError):
-            return [(offset, nbytes)]  # This system can't tell: to commit once more is cheap.
-        return found
+            return [(offset, nbytes)]  # Holes are not supported, and a second commit is cheap.
+        return holes
 
     def prefault(self, nbytes: int, on_progress: Callable[[int], Any] | None = None) -> None:
-        """Commit the first `nbytes` of the segment in a thread of its own, step by step.
+        """Commit the first `nbytes` of the segment in a background thread.
 
-        New memory costs 1 GB/s, used memory 13 GB/s: a node does this when it has nothing better
-        to do. Ends early, without an error, where memory runs out, or at stop_prefault().
+        Writing to new memory runs at 1 GB/s and to committed memory at 13 GB/s, so an idle node
+        commits ahead. The thread ends silently if memory runs out or stop_prefault() is called.
 
         Args:
-            nbytes: how much, from offset 0 on.
-            on_progress: called in that thread after each step with the bytes committed so far.
+            on_progress: called in that thread after each step, with the bytes committed so far.
         """
         if self._prefault_thread is not None:
             raise RuntimeError("prefault was called before; a segment is prefaulted once")
@@ -276,30 +273,30 @@ class Segment:
             if self.room.shortage(step, reserves=2):
                 return
             try:
-                # posix_fallocate and not madvise(POPULATE_WRITE): it takes a third of the time
-                # and spares this process the page tables of memory it never writes to.
+                # posix_fallocate() takes a third of the time of madvise(POPULATE_WRITE), and needs
+                # no page tables for memory that this process never writes.
                 commit(self._rw_fd, done, step)
             except OSError as error:
                 if error.errno in _NO_SPACE:
-                    return  # A head start, no promise: commit() reports what matters.
+                    return  # Prefaulting is optional: commit() reports a real shortage.
                 raise
             done += step
             if on_progress is not None:
                 on_progress(done)
 
     def stop_prefault(self) -> None:
-        """End the prefault thread and wait for its last step, a millisecond or so."""
+        """Stop the prefault thread and wait for its current step, which takes about 1 ms."""
         self._prefault_stop.set()
         thread = self._prefault_thread
         if thread is not None and thread is not threading.current_thread():
             thread.join()
 
-    # -- end ---------------------------------------------------------------------------------
+    # -- shutdown --------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close the descriptors and forget the mappings; on_release is not called any more.
+        """Close the descriptors and drop the mappings. on_release is no longer called.
 
-        Views that are alive keep their memory mapped and valid until they are gone.
+        Existing views stay mapped and valid.
         """
         with self._lock:
             if self._closed:
@@ -308,8 +305,8 @@ class Segment:
         self.stop_prefault()
         self._stop_writers()
         self.readers.close()
-        # Dropped and not closed: closing a mapping with live views is an error, and the last
-        # view unmaps it anyway.
+        # Drop the mapping instead of closing it: close() fails while views exist, and the last view
+        # unmaps it anyway.
         self._readable = None
         os.close(self._rw_fd)
         os.close(self._ro_fd)
@@ -331,7 +328,7 @@ class Segment:
             map_private_over(address, self._rw_fd, self.capacity_bytes)
 
     def _after_fork(self) -> None:
-        """In a forked child: read on, but write nothing and report nothing for the parent."""
+        """Let a forked child keep its views, but neither write nor report releases."""
         self._forked = True
         self.readers.after_fork_in_child()
         self._readable = None  # This mapping would keep the parent's client locks alive.
@@ -363,13 +360,13 @@ os.register_at_fork(
 
 
 def _full(error: OSError, wanted_bytes: int, capacity_bytes: int) -> Exception:
-    """Turn a lack of memory into our error; leave any other as it is."""
+    """Convert an out-of-memory error to ObjectStoreFullError, and return others unchanged."""
     if error.errno not in _NO_SPACE:
         return error
     return ObjectStoreFullError(
-        f"the machine or its cgroup has no {wanted_bytes} bytes of memory left for the object "
-        f"store ({error.strerror}): start the node with a smaller object_store_memory, or give it "
-        "more memory",
+        f"the machine or its cgroup does not have {wanted_bytes} bytes of memory left for"
+        f" the object store ({error.strerror}): start the node with a smaller"
+        " object_store_memory, or give it more memory",
         wanted_bytes=wanted_bytes,
         capacity_bytes=capacity_bytes,
     )

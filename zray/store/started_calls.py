@@ -1,11 +1,12 @@
-"""What has begun in a worker: memory of a node that outlives each of its workers.
+"""A crash-safe record of the actor calls that have started in each worker.
 
-What    One memory file for all workers of a node, a region each. A worker notes in its own the
-        number of each call of an actor as it begins, by actor and caller, and behind those the
-        tasks that must not run twice (at_most_once.py). When it is dead its node reads the region:
-        callers send the other calls to the actor's next life.
-Never   makes a system call for a note: that is one store into mapped memory. Opens nothing to
-        read them: a worker may have died because no descriptor was left.
+A node has one memory file with a region for each worker. As a call starts, the worker stores its
+number under the actor and the caller, which is a single write to mapped memory (0.1 us). After the
+worker has died, the node reads the region, and callers resend the calls that had not started to the
+actor's next incarnation. The second half of a region belongs to at_most_once.py.
+
+The node opens no file to read a region, because the worker may have died from a lack of
+descriptors.
 """
 
 from __future__ import annotations
@@ -20,58 +21,59 @@ from .at_most_once import AREA_BYTES, HEAD_BYTES, TaskNotes, noted_tasks
 from .memfd import memory_file
 
 REGIONS = 1024
-"""Workers that can take notes at a time; of the others nobody knows what had begun."""
+"""The number of workers that can have a region. For further ones, the started calls are unknown."""
 _CALLS_BYTES = 1 << 18
-"""Memory is taken by the page, as notes are made."""
+"""The part of a region for calls. A page takes memory only once it is written."""
 REGION_BYTES = _CALLS_BYTES + AREA_BYTES
 
 _ENTRY = struct.Struct("=16s8sQ")
 _ENTRIES_MAX = _CALLS_BYTES // _ENTRY.size
 _WORDS = _ENTRY.size // 8
 _COUNT, _IS_FULL, _NOWHERE = 0, 1, 2
-"""Words of the first entry: how many follow, whether some found no room, and what takes theirs."""
+"""The words of the header entry: the number of entries, the overflow flag, and a dummy slot for the
+calls that have no entry."""
 
 Begun = dict[bytes, dict[bytes, int]]
-"""By actor and caller, the highest number of a call that has begun."""
+"""The highest number of a call that has started, by actor and caller."""
 
 
 class BegunCalls:
-    """The whole file, in the node."""
+    """The node's side: the file with all regions."""
 
     def __init__(self) -> None:
         self.descriptor = memory_file()
-        """To be passed on to the workers."""
+        """The descriptor to pass to workers."""
         os.ftruncate(self.descriptor, REGIONS * REGION_BYTES)
         self._free = list(range(REGIONS - 1, -1, -1))
 
     def take(self) -> int:
-        """Return a region that is empty, -1 where there is none."""
+        """Allocate an empty region. Return -1 if none is free."""
         return self._free.pop() if self._free else -1
 
     def read(self, region: int) -> Begun | None:
-        """Return what a dead worker had noted; None: it had no region, or too small a one."""
+        """Return a dead worker's started calls, or None if it had no region or overflowed it."""
         if region < 0:
             return None
         at = region * REGION_BYTES
         count, is_full = struct.unpack("=QQ", os.pread(self.descriptor, 16, at))
         if is_full or count >= _ENTRIES_MAX:
             return None
-        begun: Begun = {}
+        started: Begun = {}
         rows = os.pread(self.descriptor, count * _ENTRY.size, at + _ENTRY.size)
         for actor, caller, number in _ENTRY.iter_unpack(rows):
-            callers = begun.setdefault(actor, {})
+            callers = started.setdefault(actor, {})
             callers[caller] = max(number, callers.get(caller, 0))
-        return begun
+        return started
 
     def noted_tasks(self, region: int) -> NotedTasks | None:
-        """Return the tasks that a dead worker had noted; None: it had no region."""
+        """Return a dead worker's record of at-most-once tasks, or None if it had no region."""
         if region < 0:
             return None
         at = region * REGION_BYTES + _CALLS_BYTES
         return noted_tasks(os.pread(self.descriptor, AREA_BYTES, at))
 
     def give_back(self, region: int) -> None:
-        """Empty the region of a worker that is dead: another one may have it."""
+        """Clear and free the region of a dead worker."""
         if region < 0:
             return
         at = region * REGION_BYTES
@@ -81,21 +83,20 @@ class BegunCalls:
         self._free.append(region)
 
     def _empty(self, at: int, nbytes: int) -> None:
-        """Write nothing where nothing is: that would take memory, and there may be none."""
+        """Zero a range unless it is already zero: a write could need memory that is missing."""
         if os.pread(self.descriptor, nbytes, at).count(0) < nbytes:
             os.pwrite(self.descriptor, bytes(nbytes), at)
 
     def close(self) -> None:
-        """Close the file."""
         os.close(self.descriptor)
 
 
 class Notes:
-    """The region of one worker, or memory that nobody reads.
+    """The worker's side: its own region.
 
     Args:
-        descriptor: of the node's file.
-        region: which is the worker's; -1: it has none.
+        descriptor: the node's file.
+        region: the worker's region, or -1 to write to memory that the node does not read.
     """
 
     def __init__(self, descriptor: int, region: int) -> None:
@@ -105,28 +106,27 @@ class Notes:
             else mmap.mmap(-1, REGION_BYTES)
         )
         self.descriptor = descriptor
-        """Of the file still, though a mapping keeps one of its own: by it that one is found in a
-        child, which is not to have it."""
+        """Kept open so that a forked child can identify and close the mapping's duplicate of it."""
         self.numbers = memoryview(self._mapping).cast("Q")
-        """Where a call's number is stored, at the place that open() has named."""
+        """The array in which the worker stores call numbers, at the index that open() returns."""
         self.tasks = TaskNotes(self._mapping, _CALLS_BYTES)
         self._count = 0
         self._unused: list[int] = []
 
     def open(self, actor: bytes, caller: bytes) -> int:
-        """Return the place in ``numbers`` for the calls of one caller to one actor."""
+        """Return the index in ``numbers`` for the calls from one caller to one actor."""
         entry = self._unused.pop() if self._unused else self._count + 1
         if entry == _ENTRIES_MAX:
             self.numbers[_IS_FULL] = 1
             return _NOWHERE
-        # A worker that is killed here has an entry without a number, or none: nothing has begun.
+        # A kill here leaves no entry, or one with the number 0. Both mean that no call started.
         _ENTRY.pack_into(self._mapping, entry * _ENTRY.size, actor, caller, 0)
         if entry > self._count:
             self._count = self.numbers[_COUNT] = entry
         return entry * _WORDS + _WORDS - 1
 
-    def close(self, place: int) -> None:
-        """The actor of a place has ended: another one may have it."""
-        if place != _NOWHERE:
-            self.numbers[place] = 0
-            self._unused.append(place // _WORDS)
+    def close(self, index: int) -> None:
+        """Free the entry at this index after its actor has ended."""
+        if index != _NOWHERE:
+            self.numbers[index] = 0
+            self._unused.append(index // _WORDS)

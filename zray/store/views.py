@@ -1,10 +1,10 @@
 """Zero-copy views of the store: each reader gets a private one, and its release is reported.
 
-view() finds an overlay (a copy-on-write mapping) in which no other reader uses the extent, or maps
-a new one. When the last array over the view is gone, its writes are discarded and on_release is
-called. That path takes no lock, because the garbage collector may run it at any point. Where a
-mapping is impossible or unsafe, view() returns a copy. Views stay valid after close() and in forked
-children: see client_locks.py and views.py.
+view() finds a copy-on-write mapping (an overlay) in which no other reader uses the extent, or
+creates a new one. When the last array over the view is gone, its writes are discarded and
+on_release is called. That path takes no lock, because the garbage collector may run it at any
+point. If a mapping is impossible or unsafe, view() returns a copy. Views stay valid after close()
+(client_locks.py) and in forked children (ForkedViews).
 """
 
 from __future__ import annotations
@@ -26,20 +26,21 @@ from .cow_mapping import Overlay, PageWatch, keep_open
 from .fallback_allocation import DiskExtents
 from .memfd import PAGE_BYTES, memory_file
 
-# Keeps the views that a forked child inherits alive in the parent until the child has exited.
-#
-# The parent may drop its own arrays right after the fork, which would free their extents while the
-# child still reads them. The child and its descendants therefore inherit a file lock, and a thread
-# of the parent waits for that lock. A mapping holds the lock, so it survives a child that closes
-# all of its descriptors. If the parent exits first, the node retains the extents (see
-# client_locks.py).
-
 _kept: list[object] = []
-"""Kept until this process exits: inherited locks, and views whose child cannot be waited for."""
+"""Objects kept until exit: inherited locks, and views whose child cannot be waited for."""
 
 
 class ForkedViews:
-    """The views that are alive at one fork. The forking thread creates this just before it."""
+    """Keeps the views that a forked child inherits alive in the parent until the child exits.
+
+    The parent may drop its own arrays right after the fork, which would free their extents while
+    the child still reads them. The child and its descendants therefore inherit a file lock, and a
+    thread of the parent waits for that lock. A mapping holds the lock, so it survives a child that
+    closes all of its descriptors. If the parent exits first, the node retains the extents
+    (client_locks.py).
+
+    The forking thread creates an instance just before the fork.
+    """
 
     def __init__(self) -> None:
         self.views: list[object] = []
@@ -54,7 +55,7 @@ class ForkedViews:
                 finally:
                     os.close(locked)
         except OSError:
-            self._close()  # The fork must not fail: in_parent() keeps the views for good.
+            self._close()  # The fork must not fail, so in_parent() keeps the views forever.
 
     def in_parent(self) -> None:
         """Release the views when the child has exited, or at once if the fork failed."""
@@ -64,7 +65,7 @@ class ForkedViews:
                 threading.Thread(target=self._wait, name="zray-forked", daemon=True).start()
                 return
             except RuntimeError:
-                pass  # No thread can be started, so the views are kept for good.
+                pass  # No thread can be started, so the views are kept forever.
         _kept.extend(self.views)
         self._close()
 
@@ -86,8 +87,9 @@ class ForkedViews:
 
 
 OVERLAYS_MAX = 1000
-"""Views of one object at a time that cost no copy. Each overlay is one mapping of the 65530 that a
-process may have, takes the segment's size of address space, and its own 0.2 % of what is read."""
+"""The maximum number of simultaneous zero-copy views of one object. Each overlay uses one of the
+65530 mappings of a process, address space of the segment's size, and page tables of 0.2 % of the
+memory that is read through it."""
 
 
 class _Root(Protocol):
@@ -97,30 +99,30 @@ class _Root(Protocol):
 
 
 class _Watch(weakref.ref[_Root]):
-    """A weak reference to the root of a view, with what to do when the view is gone."""
+    """A weak reference to the root array of a view, with the data for its release."""
 
     __slots__ = ("key", "on_release", "place")
     key: int
     place: tuple[Overlay, int, int, int]
-    """Its overlay, offset and length, and how many page faults there had been."""
+    """(overlay, offset, length, page fault count when the view was created)."""
     on_release: Callable[[], Any]
 
 
 class KeptView:
-    """A view that its next reader gets again, for a fifth of what another one costs.
+    """A cached view, which the next reader can reuse at a fifth of the cost of a new one.
 
-    One thread at a time has it: who takes it from where it is kept.
+    It is not thread-safe: a thread removes it from its cache before using it.
     """
 
     __slots__ = ("_root", "_watch")
 
-    def __init__(self, root: _Root, watch: _Watch) -> None:
+    def __init__(self, root: _Root, view_ref: _Watch) -> None:
         self._root = root
-        self._watch = watch
+        self._watch = view_ref
 
     def again(self) -> memoryview | None:
-        """Return the bytes as they were at first; None: somebody still has what was read here."""
-        if getrefcount(self._root) > 2:  # Ours, and that of the question.
+        """Return the view with its original bytes, or None if an earlier reader still has it."""
+        if getrefcount(self._root) > 2:  # This object's reference and the argument of the call.
             return None
         overlay, offset, nbytes, faults = self._watch.place
         if overlay.watch.count_faults() != faults:
@@ -135,13 +137,7 @@ class Readers:
     """The views that this process has of a segment."""
 
     def __init__(self, descriptor: int, capacity_bytes: int, disk: DiskExtents) -> None:
-        """Map nothing yet.
-
-        Args:
-            descriptor: of the segment; it stays its owner's.
-            capacity_bytes: size of the segment.
-            disk: extents that have no room there.
-        """
+        """Create no mapping yet. The caller keeps ownership of the segment's descriptor."""
         self._disk = disk
         self._descriptor = descriptor
         self._capacity_bytes = capacity_bytes
@@ -151,50 +147,49 @@ class Readers:
         self._frombuffer: Callable[..., Any]
         # Keyed by a number: weak references to arrays cannot be hashed.
         self._watches: dict[int, _Watch] = {}
-        self._keys = itertools.count()  # next() is one step under the GIL; += 1 is not.
+        self._keys = itertools.count()  # next() is atomic under the GIL, and += 1 is not.
         self._is_ready = False
         self._forked = False
         self._closed = False
         self._client_locks: object = None
         """Keeps the locks of the segment's descriptor alive, for views of extents on disk."""
         self._forks: list[ForkedViews] = []
-        """Between the two sides of a fork."""
+        """The forks that are in progress."""
 
     def view(
         self, offset: int, nbytes: int, on_release: Callable[[], Any] = lambda: None
     ) -> memoryview:
-        """Return the extent's bytes for one reader, who may write to them and is alone to see it.
+        """Return a writable view of an extent, whose changes only this reader sees.
 
-        Nothing is copied but the pages that are written to. Where the system can't do that, or
-        somebody keeps OVERLAYS_MAX views of one object, the result is a copy.
+        Only the pages that are written are copied. The result is a full copy if the system does not
+        support this, or if the process already has OVERLAYS_MAX views of the object.
 
         Args:
-            offset: where the object begins, in bytes.
-            nbytes: its length.
-            on_release: called once, when the last array or view derived from the result is gone.
-                It runs in whichever thread drops it, also in the midst of a garbage collection:
-                it may append to a deque, and must not take a lock or call zray. In a child made
-                by os.fork and at the end of the interpreter it is not called: there the end of
-                the process tells the node.
+            on_release: called once, when the last array or view derived from the result is gone. It
+                runs in the thread that drops that array, possibly during garbage collection, so it
+                may append to a deque but must not take a lock or call zray. It is not called in a
+                forked child or at interpreter shutdown; the process's exit then informs the node.
 
         Raises:
             OutOfMemoryError: there is no memory for a copy.
             ForkedProcessError: this process was forked from the one that opened the segment.
         """
         if not nbytes:
-            raise ValueError("an extent of no bytes has no last view: it cannot be read")
+            raise ValueError(
+                "an extent of no bytes cannot be read, because its release could not be detected"
+            )
         key = next(self._keys)
         # An extent that starts within a page would share copy-on-write pages with its neighbour.
         overlay = None if offset % PAGE_BYTES else self._overlay_for(offset, nbytes, key)
         if overlay is None:
             return self._copied(offset, nbytes, on_release)
-        # No slice of an array of all: numpy would take arrays over it for arrays over that.
+        # Do not slice one array of the whole overlay: numpy would make that the base of all views.
         root = self._frombuffer(overlay.memory, "u1", nbytes, offset - overlay.first)
-        watch = _Watch(root, self._released)
-        watch.key = key
-        watch.place = (overlay, offset, nbytes, self._pages.faults)
-        watch.on_release = on_release
-        self._watches[key] = watch
+        view_ref = _Watch(root, self._released)
+        view_ref.key = key
+        view_ref.place = (overlay, offset, nbytes, self._pages.faults)
+        view_ref.on_release = on_release
+        self._watches[key] = view_ref
         # Another thread may have listed the views, to fork or to close, before this one existed.
         if self._forks:
             for fork in list(self._forks):
@@ -204,7 +199,7 @@ class Readers:
         return memoryview(root)
 
     def _overlay_for(self, offset: int, nbytes: int, key: int) -> Overlay | None:
-        """Reserve an extent for one reader in some overlay; returns None if there is none."""
+        """Reserve an extent for one reader in some overlay. Return None if none is available."""
         for overlay in self._overlays if offset < ON_DISK else ():
             if overlay.taken.setdefault(offset, key) == key:
                 if not overlay.is_stale():
@@ -214,17 +209,17 @@ class Readers:
         return self._another(offset, nbytes, key)
 
     def kept(self, view: memoryview) -> KeptView | None:
-        """Keep a whole view open until the result is dropped; None: it is a copy."""
+        """Keep a whole view open until the result is dropped. Return None for a copied view."""
         root = cast(_Root, view.obj)
-        for watch in weakref.getweakrefs(root):
-            if type(watch) is _Watch:
-                return KeptView(root, watch)
+        for view_ref in weakref.getweakrefs(root):
+            if type(view_ref) is _Watch:
+                return KeptView(root, view_ref)
         return None
 
     def _another(self, offset: int, nbytes: int, key: int) -> Overlay | None:
-        """Map an overlay for an extent that is being read in all there are; None where none can.
+        """Map a new overlay for an extent that is in use in all others; return None on failure.
 
-        One on disk has its own each time.
+        An extent on disk always gets an overlay of its own.
         """
         with self._lock:
             if self._forked:
@@ -252,7 +247,7 @@ class Readers:
             return overlay
 
     def _prepare(self) -> bool:
-        """Set up what overlays need; returns False if they are unsafe on this system."""
+        """Set up what overlays need. Return False if they are unsafe on this system."""
         probe = reopen_locked(self._descriptor, 0)
         if probe is None:
             return False  # The node could not tell when a view outlives the connection.
@@ -267,7 +262,7 @@ class Readers:
         return True
 
     def _copied(self, offset: int, nbytes: int, on_release: Callable[[], Any]) -> memoryview:
-        """Read an extent into memory of this process's own: nobody needs it for longer."""
+        """Copy an extent into private memory and release it at once."""
         import numpy as np
 
         try:
@@ -289,25 +284,27 @@ class Readers:
         return copy
 
     def _released(self, dead: weakref.ref[_Root]) -> None:
-        watch = cast(_Watch, dead)
-        if self._watches.pop(watch.key, None) is None:
+        view_ref = cast(_Watch, dead)
+        if self._watches.pop(view_ref.key, None) is None:
             return
-        overlay, offset, nbytes, faults = watch.place
+        overlay, offset, nbytes, faults = view_ref.place
         if offset < ON_DISK and not overlay.give_back(offset, nbytes, faults):
-            with contextlib.suppress(ValueError):  # Another view in it was here first.
+            with contextlib.suppress(ValueError):  # Another view has already removed it.
                 self._overlays.remove(overlay)
-        watch.on_release()
+        view_ref.on_release()
 
     @property
     def count(self) -> int:
-        """Views handed out that are still alive."""
+        """Return the number of live views."""
         return len(self._watches)
 
     def close(self) -> None:
         """Hand out no more views. Existing views stay valid, and on_release is not called."""
         self._closed = True  # Without the lock: a signal handler may call this during view().
         if not self._forked:
-            narrow_to(self._descriptor, {watch.place[1] for watch in list(self._watches.values())})
+            narrow_to(
+                self._descriptor, {view_ref.place[1] for view_ref in list(self._watches.values())}
+            )
         self._forget()
 
     def _forget(self) -> None:
@@ -321,20 +318,20 @@ class Readers:
     # -- forks -------------------------------------------------------------------------------
 
     def before_fork(self) -> None:
-        """This process is about to fork: the child will read what is being read here."""
+        """Collect the live views, which the child will inherit."""
         if not (self._closed or self._forked):
             fork = ForkedViews()
             self._forks.append(fork)
-            roots = [watch() for watch in list(self._watches.values())]
+            roots = [view_ref() for view_ref in list(self._watches.values())]
             fork.views.extend(root for root in roots if root is not None)
 
     def after_fork(self) -> None:
-        """This process has forked, or tried to."""
-        if self._forks:  # Of two threads that fork at once, one may take the other's: no harm.
+        """Finish a fork in the parent, whether or not it succeeded."""
+        if self._forks:  # Two threads that fork at once may swap entries, which is harmless.
             self._forks.pop().in_parent()
 
     def after_fork_in_child(self) -> None:
-        """In a forked child: arrays stay as they are, and nothing is reported for the parent."""
+        """Keep the inherited arrays valid in a forked child, but report no releases."""
         self._forked = True
         self._forget()
         while self._forks:

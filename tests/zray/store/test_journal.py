@@ -239,7 +239,7 @@ def test_a_full_disk_leaves_it_as_it_was(path: str, monkeypatch: pytest.MonkeyPa
 
 def test_another_file_is_no_journal(path: str) -> None:
     Path(path).write_bytes(bytes(10_000))
-    with pytest.raises(DamagedJournalError, match="no journal"):
+    with pytest.raises(DamagedJournalError, match="not a journal"):
         Journal(path, create=False)
 
 
