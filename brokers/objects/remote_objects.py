@@ -301,10 +301,10 @@ class ObjectsElsewhere:
             if owner_node not in self._directory.gone:
                 self.fence.held(owner_node)
                 self._members.send(owner_node, messages.HOLD, object_ids, False)
-        for result in stored:
-            owner_node = self._directory.homes.of(result.object)
+        for notice in stored:
+            owner_node = self._directory.homes.of(notice.object)
             self._members.send(
-                owner_node, peer_messages.STORED_AT, result.object, result.nbytes, result.holder
+                owner_node, peer_messages.STORED_AT, notice.object, notice.nbytes, notice.holder
             )
         for node, kind, fields in replication:
             self._members.send(node, kind, *fields)

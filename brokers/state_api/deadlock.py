@@ -1,9 +1,6 @@
-"""Which waits for resources can't end by themselves, and when that is to be said.
+"""Detects resource deadlocks: requests that cannot be met even after all tasks have finished.
 
-What    free_in_time() says what is free at a node when all has ended that ends by itself: tasks do,
-        actors stay until somebody ends them. Endless remembers since when something waits for more
-        than that, and names it once.
-Never   reads a clock, or speaks.
+Tasks release their resources by themselves, whereas actors hold theirs until they are ended.
 """
 
 from __future__ import annotations
@@ -14,7 +11,7 @@ from zray._records import frozen
 from zray.protocol.units import CPU
 
 PATIENCE_S = 2.0
-"""An actor may be about to be ended by the program that waits."""
+"""The time before a deadlock is reported. The waiting program may be about to end an actor."""
 _TOLD_MAX = 1000
 
 
@@ -23,9 +20,9 @@ class Holder:
     """A process that holds resources.
 
     Args:
-        amounts: units by name.
-        is_actor: it holds them until it is ended.
-        waits: it waits for others, and has lent its CPUs, which count as free.
+        amounts: the units of each resource.
+        is_actor: whether it holds them until it is ended.
+        is_blocked: whether it is blocked. Its CPUs then already count as free.
     """
 
     amounts: Mapping[str, int]
@@ -34,37 +31,37 @@ class Holder:
 
 
 def free_in_time(free: Mapping[str, int], holders: Iterable[Holder]) -> dict[str, int]:
-    """Return the units that are free when all tasks have ended, where they can.
+    """Return the units that will be free once every task that can finish has finished.
 
-    Tasks that wait end when others do. Where none runs and no actor is there that could be what
-    they wait for, they wait for each other.
+    Blocked tasks are assumed to finish as long as any task runs or any actor exists. Otherwise,
+    they can only be waiting for each other.
     """
-    found = dict(free)
+    available = dict(free)
     held = list(holders)
-    goes_on = any(holder.is_actor or not holder.waits for holder in held)
+    can_progress = any(holder.is_actor or not holder.waits for holder in held)
     for holder in held:
-        if holder.is_actor or (holder.waits and not goes_on):
+        if holder.is_actor or (holder.waits and not can_progress):
             continue
         for name, units in holder.amounts.items():
             if not (name == CPU and holder.waits):
-                found[name] = found.get(name, 0) + units
-    return found
+                available[name] = available.get(name, 0) + units
+    return available
 
 
-def lacking(needs: Mapping[str, int], in_time: Mapping[str, int]) -> list[str]:
-    """Return the names of what there will not be enough of."""
-    return sorted(name for name, units in needs.items() if units > in_time.get(name, 0))
+def lacking(needs: Mapping[str, int], available: Mapping[str, int]) -> list[str]:
+    """Return the names of the resources that will remain insufficient."""
+    return sorted(name for name, units in needs.items() if units > available.get(name, 0))
 
 
 class Endless:
-    """What waits without an end, by any key."""
+    """Debounces deadlock reports, so that each key is reported once, after a delay."""
 
     def __init__(self) -> None:
         self._since: dict[Hashable, float | None] = {}
-        """None: it was named."""
+        """The time at which each key was first seen, or None once it has been reported."""
 
     def look(self, now: float, waiting: Iterable[Hashable]) -> list[Hashable]:
-        """Take all that waits without an end now; return what has for long and was not named."""
+        """Take the keys that are deadlocked now, and return those that are due for a report."""
         seen = set(waiting)
         for key in [key for key, since in self._since.items() if since is not None]:
             if key not in seen:

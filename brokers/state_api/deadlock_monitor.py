@@ -1,8 +1,7 @@
-"""Tells a driver of what waits at this node and can't begin by itself, with what to do.
+"""Warns a driver, once and with advice, about work at this node that can never start.
 
-What    Looks at the queues now and then: tasks, actors and placement groups that need more than is
-        free when all tasks have ended, because actors hold it, and what no node could ever run.
-Never   says it twice, or guesses: what another node could run is left to that one.
+The monitor checks the queued tasks, actors and placement groups for resource deadlocks and for
+requests that are infeasible on every node. It does not report work that another node might run.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from .interfaces import Parts
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Wait:
-    """Things of one kind that wait."""
+    """A group of queued items with the same requirements."""
 
     job: str
     name: str
@@ -34,39 +33,35 @@ class _Wait:
 
     @property
     def key(self) -> Hashable:
-        """The key that deduplicates warnings. All placement groups of a job share one."""
+        """Return the key that deduplicates warnings. All placement groups of a job share one."""
         return (self.job, self.name, self.needs) if self.identity else self.job
 
 
 class EndlessWaits:
-    """The waits at one node.
-
-    Args:
-        node: which.
-    """
+    """The periodic deadlock check of one node."""
 
     def __init__(self, node: Parts) -> None:
         self._node = node
         self._endless = deadlock.Endless()
 
     def look(self) -> None:
-        """Tell of what has waited without an end for a while (twice a second)."""
+        """Warn about work that has been stuck for a while. Called twice a second."""
         node = self._node
         waits = list(self._waits())
         if not waits:
             self._endless.look(node.loop.now, ())
             return
-        in_time = self._free_in_time()
+        available = self._free_in_time()
         lacking: dict[Hashable, tuple[_Wait, list[str]]] = {}
         for wait in waits:
-            if wait.key not in lacking and (short := self._lacking(wait, in_time)) is not None:
+            if wait.key not in lacking and (short := self._lacking(wait, available)) is not None:
                 lacking[wait.key] = wait, short
         for key in self._endless.look(node.loop.now, lacking):
             self._tell(*lacking[key])
 
     def _free_in_time(self) -> dict[str, int]:
         node = self._node
-        # An actor without handles ends when what was sent to it has run.
+        # An actor without handles exits after its queued calls.
         actors, hosted = node.dispatcher.actors, node.dispatcher.by_worker.items()
         ending = {
             worker for worker, ids in hosted if any(actors[each].unreferenced for each in ids)
@@ -74,65 +69,64 @@ class EndlessWaits:
         holders = [
             deadlock.Holder(
                 worker.grant.amounts,
-                is_actor=not worker.pooled and identity not in ending,
+                is_actor=not worker.pooled and worker_id not in ending,
                 waits=worker.blocked,
             )
-            for identity, worker in node.scheduler.workers.items()
+            for worker_id, worker in node.scheduler.workers.items()
             if worker.grant is not None
         ]
         return deadlock.free_in_time(node.resources.offered, holders)
 
-    def _lacking(self, wait: _Wait, in_time: Mapping[str, int]) -> list[str] | None:
-        """Return what there will not be enough of; [] where no node has it, None: it will begin."""
+    def _lacking(self, wait: _Wait, available: Mapping[str, int]) -> list[str] | None:
+        """Return the insufficient resources, [] if infeasible, or None if the work can run."""
         needs = dict(wait.needs)
         table = self._node.scheduler.borrowing.table
         if not wait.where.group and shortage(wait.where.request(needs), table):
             return []
         if table.has_others():
-            return None  # Who holds what there, and for how long, that node alone knows.
-        return deadlock.lacking(needs, in_time) or None
+            return None  # Only the other nodes know when their resources will be free.
+        return deadlock.lacking(needs, available) or None
 
-    # -- what waits ------------------------------------------------------------------------------
+    # -- queued work -----------------------------------------------------------------------------
 
     def _waits(self) -> Iterator[_Wait]:
         scheduler = self._node.scheduler
-        for shape in scheduler.queues.shapes_waiting():
-            first = scheduler.queues.by_shape[shape][0]
+        for scheduling_key in scheduler.queues.shapes_waiting():
+            first = scheduler.queues.by_shape[scheduling_key][0]
             yield _Wait(
-                job_of(shape.env),
+                job_of(scheduling_key.env),
                 f"task {first.name_of(first.low)}",
-                tuple(sorted(shape.amounts.items())),
+                tuple(sorted(scheduling_key.amounts.items())),
                 object_id(first.task_class.client, first.first + first.low),
-                shape.where,
-                scheduler.queues.counts[shape],
+                scheduling_key.where,
+                scheduler.queues.counts[scheduling_key],
             )
         for task_class in scheduler.leases.waiting:
-            shape = task_class.shape
+            scheduling_key = task_class.shape
             yield _Wait(
-                job_of(shape.env),
+                job_of(scheduling_key.env),
                 f"task {task_class.name}",
-                tuple(sorted(shape.amounts.items())),
+                tuple(sorted(scheduling_key.amounts.items())),
                 task_class.client,
-                shape.where,
+                scheduling_key.where,
             )
-        for claim in scheduler.claims:
-            actor = self._node.dispatcher.actors.get(claim.actor)
-            if actor is not None and not claim.is_loan:
-                needs = dict(claim.placement)
-                for name, units in claim.resources.items():
+        for request in scheduler.claims:
+            actor = self._node.dispatcher.actors.get(request.actor)
+            if actor is not None and not request.is_loan:
+                needs = dict(request.placement)
+                for name, units in request.resources.items():
                     needs[name] = max(units, needs.get(name, 0))
                 yield _Wait(
-                    job_of(claim.env),
+                    job_of(request.env),
                     f"actor {actor.details['class']}",
                     tuple(sorted(needs.items())),
-                    claim.actor,
-                    claim.where,
+                    request.actor,
+                    request.where,
                 )
         yield from self._groups()
 
     def _groups(self) -> Iterator[_Wait]:
-        """Yield the groups that wait; of those no nodes could hold
-        brokers/placement_groups/manager.py tells."""
+        """Yield the feasible pending groups. The placement group manager reports the others."""
         groups = self._node.placement_groups
         for job in groups.table.waiting:
             for spec, problem, others in groups.waiting(job):
@@ -154,42 +148,42 @@ class EndlessWaits:
             for name in names
         )
 
-    # -- what is said ----------------------------------------------------------------------------
+    # -- warnings --------------------------------------------------------------------------------
 
-    def _advice(self, asked: str, short: list[str]) -> str:
+    def _advice(self, needed: str, short: list[str]) -> str:
         if self._actors_hold(short):
             return (
-                f"what holds {asked} does not end by itself. End an actor that is not needed"
-                " (zray.kill, or drop its handles), let actors that mostly wait ask for less"
-                " (num_cpus=0), or start the node with more"
+                f"the actors that hold {needed} do not end by themselves. End an actor that"
+                " is not needed (zray.kill, or drop its handles), let actors that mostly"
+                " wait ask for less (num_cpus=0), or start the node with more"
             )
         if pending_reasons.reserving_groups(self._node, short):
             return (
-                f"placement groups keep {asked} reserved until they are removed. Call"
+                f"placement groups keep {needed} reserved until they are removed. Call"
                 " remove_placement_group() on one that is not needed, or start the node with more"
             )
         return (
-            f"the tasks that hold {asked} wait themselves, for this perhaps. Let what they"
-            " wait for ask for less, or start the node with more"
+            f"the tasks that hold {needed} are blocked, possibly on this work. Request less"
+            " for the work that they wait for, or start the node with more"
         )
 
     def _tell(self, wait: _Wait, short: list[str]) -> None:
         node = self._node
         more = f" and {wait.count - 1} more like it" if wait.count > 1 else ""
-        why, _following = pending_reasons.lacking(node, dict(wait.needs), wait.where)
+        reason, _next_steps = pending_reasons.lacking(node, dict(wait.needs), wait.where)
         if short:
-            asked = " and ".join(
+            needed = " and ".join(
                 f"{units / RESOURCE_UNITS:g} {name}" for name, units in wait.needs if name in short
             )
-            advice = self._advice(asked, short)
+            advice = self._advice(needed, short)
         else:
             advice = "ask for less, or add a node that has it"
-        text = f"{wait.name}{more} can't begin: {why}; {advice}"
+        text = f"{wait.name}{more} can't begin: {reason}; {advice}"
         if wait.identity:
             text += f". `zray-node why {wait.identity.hex()}` says more"
         lines = [("node", True, text)]
-        home = node_of(bytes.fromhex(wait.job)) if wait.job else node.process
-        if node.others is not None and home != node.process:
-            node.others.members.send(home, peer_messages.OUTPUT, wait.job, lines)
+        job_node = node_of(bytes.fromhex(wait.job)) if wait.job else node.process
+        if node.others is not None and job_node != node.process:
+            node.others.members.send(job_node, peer_messages.OUTPUT, wait.job, lines)
         else:
             node.printed.show(wait.job, lines, option="errors")

@@ -1,8 +1,4 @@
-"""The rows of the state API that only the GCS has: dead nodes, and what it kept of them.
-
-What    ask() reads a table of the GCS page by page and gives its records as rows.
-Never   waits for the GCS beyond the time that any source has, or reads more than ROWS_MAX rows.
-"""
+"""Reads the rows of the state API that only the GCS has: dead nodes, and their jobs and actors."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ if TYPE_CHECKING:
     from ..gcs_client.connection import GcsConnection
 
 SOURCE = b"gcs"
-"""What stands for it among the nodes that are asked."""
+"""The id of the GCS among the sources of a query."""
 ROWS_MAX = 5000
 
 Done = Callable[[list[Any], Exception | None], None]
@@ -36,7 +32,7 @@ def _node(packed: bytes) -> dict[str, Any]:
         None,
         state="DEAD" if is_dead else "SILENT",
         state_message=(
-            "it has left, or was declared dead" if is_dead else "for the GCS it is alive"
+            "it has left, or was declared dead" if is_dead else "the GCS considers it alive"
         ),
         node_ip=state_rows.host_of(address),
         node_name=record.host,
@@ -56,11 +52,11 @@ CLASSES: dict[str, tuple[str, Callable[[bytes], dict[str, Any]]]] = {
     "jobs": ("JOB_LIST", lambda packed: state_rows.job_row(JobRecord.unpack(packed))),
     "actors": ("ACTOR_LIST", lambda packed: state_rows.record_row(ActorRecord.unpack(packed))),
 }
-"""The classes it has rows of: the command that lists them, and a row of a record."""
+"""The tables that the GCS has rows of, each with its list command and its record parser."""
 
 
 def ask(gcs: GcsConnection, of: str, done: Done) -> None:
-    """Read a class; `done` gets its rows, or why there are none."""
+    """Read up to ROWS_MAX rows of a table page by page, and pass them or an error to `done`."""
     name, row_of = CLASSES[of]
     rows: list[Any] = []
 
@@ -68,11 +64,11 @@ def ask(gcs: GcsConnection, of: str, done: Done) -> None:
         fields = (PAGE_LEN_MAX, after)
         command = Command(name, (None, None, *fields) if of == "actors" else fields)
         try:
-            gcs.session.ask(command, took, timeout_s=QUERY_ANSWER_S)
+            gcs.session.ask(command, on_page, timeout_s=QUERY_ANSWER_S)
         except errors.ZrayError as error:
             done([], error)
 
-    def took(page: Any, error: Exception | None) -> None:
+    def on_page(page: Any, error: Exception | None) -> None:
         if error is not None:
             done([], error)
             return

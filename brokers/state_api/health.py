@@ -1,8 +1,7 @@
-"""What is wrong with a node and its cluster: a sentence for each thing somebody should look at.
+"""Health checks: a sentence for each problem of this node that an operator should know about.
 
-What    problems() looks at the machines, the store, the links and the GCS. What one node says is of
-        that node: who asks for the cluster asks all of them.
-Never   repairs, or remembers.
+The checks cover the scheduler, the store, the peer links and the GCS, as this node sees them. The
+status of a cluster combines the results of all nodes.
 """
 
 from __future__ import annotations
@@ -25,22 +24,21 @@ _CLOCK_AHEAD_S = 0.5
 _GCS_SILENT_S = 2.0
 _LINK_QUEUED_BYTES = 16 * 1024 * 1024
 _STUCK_S = 1.0
-"""Of a worker that has reported nothing for so long it is looked up whether it is stopped."""
+"""If a busy worker has not reported for this long, the check tests whether it is stopped."""
 
 
 def problems(node: Parts, *, not_repeatable: int) -> Iterator[str]:
-    """Yield a sentence for each thing that somebody should look at.
+    """Yield a description of each problem.
 
     Args:
-        node: this one.
-        not_repeatable: objects that can't be made again, since lineage is at its cap.
+        not_repeatable: the number of objects whose lineage was evicted at its cap.
     """
     yield from _work(node)
     yield from _store(node)
     if not_repeatable:
         yield (
-            f"{not_repeatable} objects can't be made again if their node is lost: lineage is at its"
-            " cap"
+            f"{not_repeatable} objects can't be reconstructed if their node is lost:"
+            " lineage is at its cap"
         )
     malformed = node.malformed()
     if malformed:
@@ -67,51 +65,52 @@ def _work(node: Parts) -> Iterator[str]:
     if stopped:
         names = ", ".join(f"{count} × {name}" for name, count in stopped.most_common(4))
         yield (
-            f"memory ran short, and tasks were stopped to run again alone ({names}): say"
+            f"memory ran short, and tasks were stopped to run again alone ({names}): set"
             ' memory="auto", or start fewer at a time'
         )
     if counts["pending_actors"]:
         yield f"{counts['pending_actors']} actors wait for resources"
     if scheduler.failed_starts > 1:
         yield f"the last {scheduler.failed_starts} workers died while they started: see node.log"
-    for identity, worker in scheduler.workers.items():
+    for worker_id, worker in scheduler.workers.items():
         late = worker.outstanding and node.loop.now - worker.reported > _STUCK_S
-        if late and node.workers.is_stopped(identity):
-            yield f"worker {identity.hex()} is stopped (SIGSTOP, or a debugger) and has tasks"
+        if late and node.workers.is_stopped(worker_id):
+            yield f"worker {worker_id.hex()} is stopped (SIGSTOP, or a debugger) and has tasks"
 
 
 def _never_met(node: Parts) -> Iterator[str]:
-    """Of what waits here: what no node that is there could ever run, as after one has left."""
+    """Yield the queued work that is infeasible on all current nodes."""
     scheduler = node.scheduler
     table = scheduler.borrowing.table
-    for shape in scheduler.queues.shapes_waiting():
-        if shape.where.group:
-            continue  # What is wrong with its group is said of that.
-        why = shortage(shape.where.request(shape.amounts), table)
-        if why:
-            needs = {name: units / RESOURCE_UNITS for name, units in shape.amounts.items()}
+    for scheduling_key in scheduler.queues.shapes_waiting():
+        if scheduling_key.where.group:
+            continue  # The check of its placement group reports this.
+        reason = shortage(scheduling_key.where.request(scheduling_key.amounts), table)
+        if reason:
+            needs = {name: units / RESOURCE_UNITS for name, units in scheduling_key.amounts.items()}
             yield (
-                f"{scheduler.queues.counts[shape]} tasks wait for {needs}, which no node has"
-                f" ({why}): add a node with it, or cancel them"
+                f"{scheduler.queues.counts[scheduling_key]} tasks wait for {needs}, which no node"
+                " has"
+                f" ({reason}): add a node with it, or cancel them"
             )
-    alike: dict[tuple[Any, ...], list[bytes]] = {}  # Thousands may wait for the same.
-    for claim in scheduler.claims:
-        if not claim.where.group and not claim.is_loan:
-            key = (claim.where, *sorted(claim.placement.items()))
-            alike.setdefault(key, []).append(claim.actor)
-    for (where, *placement), actors in alike.items():
-        why = shortage(where.request(dict(placement)), table)
-        if why:
+    by_request: dict[tuple[Any, ...], list[bytes]] = {}  # Thousands may have the same request.
+    for request in scheduler.claims:
+        if not request.where.group and not request.is_loan:
+            key = (request.where, *sorted(request.placement.items()))
+            by_request.setdefault(key, []).append(request.actor)
+    for (where, *placement), actors in by_request.items():
+        reason = shortage(where.request(dict(placement)), table)
+        if reason:
             more = f" and {len(actors) - 1} like it" if len(actors) > 1 else ""
-            yield f"actor {actors[0].hex()}{more} can't be placed on any node: {why}"
+            yield f"actor {actors[0].hex()}{more} can't be placed on any node: {reason}"
     groups = node.placement_groups
     for job in groups.table.waiting:
         for spec, problem, others in groups.waiting(job):
             if problem:
                 more = f" (so do {others} like it)" if others else ""
                 yield (
-                    f"placement group {spec.group.hex()} waits for nodes that are not there{more}:"
-                    f" {problem}"
+                    f"placement group {spec.group.hex()} waits for nodes that the cluster"
+                    f" does not have{more}: {problem}"
                 )
 
 
@@ -119,7 +118,7 @@ def _store(node: Parts) -> Iterator[str]:
     store, gcs = node.store.statistics(), node.catalog.statistics()
     if store["waiting_allocations"]:
         yield (
-            f"{store['waiting_allocations']} puts wait for room in the object store: drop"
+            f"{store['waiting_allocations']} puts wait for space in the object store: drop"
             " refs, or start the node with a larger object_store_memory"
         )
     if store["spill_bytes"]:
@@ -133,64 +132,67 @@ def _store(node: Parts) -> Iterator[str]:
         )
 
 
-# -- among others ----------------------------------------------------------------------------------
+# -- the cluster ---------------------------------------------------------------------------------
 
 
-def _others(node: Parts, others: Others) -> Iterator[str]:
-    if not others.members:
-        for address in others.members.joining.values():
-            why = others.refusals.by_address.get(address, "nobody answers there")
-            yield f"it has not joined {address.removeprefix('tcp://')}: {why}"
-    if others.roster.trouble:
-        yield f"nobody new is let in: {others.roster.trouble}"
-    key_list = others.key_list()
+def _others(node: Parts, cluster: Others) -> Iterator[str]:
+    if not cluster.members:
+        for address in cluster.members.joining.values():
+            refusal = cluster.refusals.by_address.get(address, "no node answers there")
+            yield f"it has not joined {address.removeprefix('tcp://')}: {refusal}"
+    if cluster.roster.trouble:
+        yield f"no new peer is admitted: {cluster.roster.trouble}"
+    key_list = cluster.key_list()
     if key_list is not None and key_list.trouble:
-        yield f"keys that were changed here are not known to others yet: {key_list.trouble}"
-    for refused_node in others.refusals.rows():
+        yield f"key changes on this node have not reached the other nodes yet: {key_list.trouble}"
+    for refused_node in cluster.refusals.rows():
         yield f"{refused_node['node']} is shut out: {refused_node['reason']}"
     now = time.time()
-    for lost in others.lost_nodes:
-        back = lost.node in others.members
-        if now - lost.at < _LOSS_SHOWN_S and not back:
+    for lost in cluster.lost_nodes:
+        has_returned = lost.node in cluster.members
+        if now - lost.at < _LOSS_SHOWN_S and not has_returned:
             yield f"node {lost.node.hex()} was lost in the last 10 minutes: {lost.reason}"
-    for member in others.members.values():
-        _messages, queued = others.members.links.queued(member.link)
+    for member in cluster.members.values():
+        _messages, queued = cluster.members.links.queued(member.link)
         if queued > _LINK_QUEUED_BYTES:
             yield f"{queued} bytes wait for node {member.node.hex()}: it reads too slowly"
-    for other, row in others.membership.living.items():
+    for other, row in cluster.membership.living.items():
         is_awaited = row.role is Role.NODE and other != node.process
-        if is_awaited and others.membership.is_on_its_way(other):
+        if is_awaited and cluster.membership.is_on_its_way(other):
             yield f"node {other.hex()} is alive, and there is no link to it"
-    refused = others.inbox.refused
+    refused = cluster.inbox.refused
     if refused.total():
         reasons = ", ".join(f"{count} × {reason}" for reason, count in refused.most_common(4))
         yield f"{refused.total()} connections of other machines were refused: {reasons}"
-    refused_messages = others.refused()
+    refused_messages = cluster.refused()
     if refused_messages:
         yield f"{refused_messages} messages of other nodes were refused: see node.log"
     for other, clock in node.queries.clocks.items():
         if clock.is_off and abs(clock.ahead_s) > _CLOCK_AHEAD_S:
-            yield f"the clock of node {other.hex()} is {clock.ahead_s:+.1f} s from this one's"
-    gcs = others.gcs()
+            yield (
+                f"the clock of node {other.hex()} differs from this node's by"
+                f" {clock.ahead_s:+.1f} s"
+            )
+    gcs = cluster.gcs()
     if gcs is not None:
-        yield from _gcs(node, others, gcs)
+        yield from _gcs(node, cluster, gcs)
 
 
-def _gcs(node: Parts, others: Others, gcs: GcsConnection) -> Iterator[str]:
-    now, membership = node.loop.now, others.membership
+def _gcs(node: Parts, cluster: Others, gcs: GcsConnection) -> Iterator[str]:
+    now, membership = node.loop.now, cluster.membership
     silent_s = now - gcs.session.heard_at
     if not gcs.is_joined:
-        yield "the GCS has not taken this node in yet"
+        yield "the GCS has not admitted this node yet"
     if silent_s > _GCS_SILENT_S:
         yield (
-            f"the GCS has said nothing for {silent_s:.1f} s: is the head node there? Running"
-            " tasks and actors go on; new names and nodes wait"
+            f"the GCS has not replied for {silent_s:.1f} s: is the head node running?"
+            " Running tasks and actors continue; new names and nodes wait"
         )
     left_s = gcs.session.lease_expires_at - now
     if gcs.is_joined and left_s <= 0:
         yield (
-            f"this node's lease is over since {-left_s:.1f} s: its actors are paused until the GCS"
-            f" renews it (grace_s={membership.grace_s:g})"
+            f"this node's lease expired {-left_s:.1f} s ago: its actors are paused until"
+            f" the GCS renews it (grace_s={membership.grace_s:g})"
         )
     nodes = [row for row in membership.living.values() if row.role is Role.NODE]
     if len({(row.lease_s, row.grace_s) for row in nodes}) > 1:
@@ -199,15 +201,15 @@ def _gcs(node: Parts, others: Others, gcs: GcsConnection) -> Iterator[str]:
             f"lease_s/grace_s differ between nodes ({', '.join(each)}): restart the nodes that"
             " joined before the head was given new values"
         )
-    yield from _voters(others, gcs)
-    relay = others.gcs_relay()
+    yield from _voters(cluster, gcs)
+    relay = cluster.gcs_relay()
     if relay is not None and relay.process.starts > 1:
-        yield f"the GCS process was started again {relay.process.starts - 1} times"
+        yield f"the GCS process was restarted {relay.process.starts - 1} times"
 
 
-def _voters(others: Others, gcs: GcsConnection) -> Iterator[str]:
-    """Say what is missing where several nodes share the tables."""
-    linked = {each.address for each in others.members.values()}
+def _voters(cluster: Others, gcs: GcsConnection) -> Iterator[str]:
+    """Yield the problem of GCS voters that this node has no link to."""
+    linked = {each.address for each in cluster.members.values()}
     missing = gcs.whereabouts.missing(linked)
     if missing:
         yield missing

@@ -1,8 +1,7 @@
-"""Long answers, worked out a little in each wake of the node, so that nobody waits for them.
+"""Runs long computations in time slices, so that a query never stalls the node's event loop.
 
-What    An answer is a generator that yields where it may pause, at least every half a millisecond
-        of work, and returns the answer. Slices runs those that are under way, in turns.
-Never   holds up the node for longer than SLICE_S and one such step.
+A computation is a generator that yields at least every half millisecond and returns its result. It
+delays one iteration of the loop by at most SLICE_S plus one step.
 """
 
 from __future__ import annotations
@@ -17,17 +16,17 @@ from zray import errors
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]
-"""Yields where it may pause, and returns a T."""
+"""A computation that yields wherever it may be paused, and returns a T."""
 Done = Callable[[Any, Exception | None], None]
-"""Called once with the answer, or why there is none."""
+"""A callback that is called once, with the result or with an error."""
 
 SLICE_S = 0.003
-"""Of each wake of the node."""
+"""The time that computations may take in each iteration of the event loop."""
 _TOGETHER = 64
 
 
 class Slices:
-    """The answers of one node that are under way."""
+    """Runs the computations of one node round-robin."""
 
     def __init__(self) -> None:
         self._open: deque[tuple[Steps[Any], Done]] = deque()
@@ -36,15 +35,15 @@ class Slices:
         return bool(self._open)
 
     def begin(self, steps: Steps[Any], done: Done) -> None:
-        """Work out an answer; a short one is there when this returns."""
+        """Start a computation. One that never yields completes before this returns."""
         if not self._is_over(steps, done):
             self._open.append((steps, done))
 
     def go_on(self, until: float) -> bool:
-        """Work until one answer is there, or the time is over; returns whether one is.
+        """Run until a computation completes or time is up. Return whether one completed.
 
         Args:
-            until: seconds of time.perf_counter().
+            until: the deadline, in seconds of time.perf_counter().
         """
         while self._open and time.perf_counter() < until:
             steps, done = self._open.popleft()
@@ -58,15 +57,15 @@ class Slices:
             next(steps)
         except StopIteration as over:
             done(over.value, None)
-        except errors.ZrayError as error:  # Of a disk that can't be read, say.
+        except errors.ZrayError as error:  # For example, a disk that cannot be read.
             done(None, error)
         else:
             return False
         return True
 
 
-def in_steps(rows: Iterable[T], together: int = _TOGETHER) -> Iterator[list[T]]:
-    """Yield rows so many at a time: their reader may pause between two lists."""
+def in_steps(rows: Iterable[T], size: int = _TOGETHER) -> Iterator[list[T]]:
+    """Yield the rows in lists of ``size``, so that the caller can pause between them."""
     rest = iter(rows)
-    while part := list(islice(rest, together)):
+    while part := list(islice(rest, size)):
         yield part

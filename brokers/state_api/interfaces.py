@@ -1,8 +1,6 @@
-"""The parts of one node, by name: what questions are handed, since they may be about any of them.
+"""The components of a node that the query handlers read.
 
-What    Parts has what every node is made of, Others what it has where there are other nodes. What
-        changes later, or is known above the rooms only, is a callable: it is asked each time.
-Never   does anything, or has what no question reads.
+A value that changes, or that only a higher layer knows, is passed as a callable.
 """
 
 from __future__ import annotations
@@ -46,11 +44,11 @@ if TYPE_CHECKING:
 
 @define
 class Others:
-    """The other nodes, as one node sees them."""
+    """The components that a node has only in a cluster."""
 
     members: Members
     lost_nodes: Sequence[LostNode]
-    """The last few, the newest last."""
+    """The most recently lost nodes, oldest first."""
     membership: Membership
     inbox: LinkInbox
     keys: ClusterKeys | None
@@ -60,24 +58,24 @@ class Others:
     lineage: LineageCopies
     journals: Journals
     gcs: Callable[[], GcsConnection | None]
-    """None where the cluster has no GCS process, or this node does not know it yet."""
+    """Returns None if the cluster has no GCS process, or this node has not found it yet."""
     key_list: Callable[[], KeyList | None]
-    """What the cluster has of its keys; None where it has none."""
+    """Returns the cluster's list of authorized keys, or None if it uses no keys."""
     gcs_relay: Callable[[], GcsRelay | None]
-    """Where a GCS process is beside this node."""
+    """Returns the proxy of the GCS process on this node, if there is one."""
     is_settled: Callable[[], bool]
-    """Whether what is shared is found from here, or nobody lets us in."""
+    """Returns whether joining has ended: the GCS tables are reachable, or all peers refused."""
     refused: Callable[[], int]
-    """How many messages of other nodes were refused."""
+    """Returns the number of rejected messages from other nodes."""
     waits_for: Callable[[], list[str] | None]
-    """What this node waits for before it leaves; None: it is not leaving."""
+    """Returns what blocks this node's drain, or None if it is not draining."""
     leaving: Mapping[NodeId, list[str]]
-    """Those that are leaving, and what each waits for."""
+    """The other draining nodes, with what blocks each."""
 
 
 @define
 class Parts:
-    """One node."""
+    """The components of every node."""
 
     process: NodeId
     directory: str
@@ -100,8 +98,8 @@ class Parts:
     process_questions: ProcessQuestions
     queries: Queries
     job_of: Callable[[Process], str]
-    """The job a process belongs to, in hex."""
+    """Returns the job of a process, in hex."""
     malformed: Callable[[], int]
-    """How many messages and connections were refused."""
+    """Returns the number of rejected messages and connections."""
     others: Others | None = None
-    """None where this node is alone."""
+    """None if the node is not in a cluster."""

@@ -1,9 +1,8 @@
-"""What a node answers about lineage: its ledgers and the copies it keeps, and what ran here.
+"""Handlers for the queries of `zray-node lineage`.
 
-What    "ledgers" names those of one home, "ledger" gives a part of one, without the arguments of
-        its tasks: who asks puts the parts together (zray/cli/lineage_graph.py). "runs" says where
-        and when some tasks and calls ran, and which calls their actors had run before.
-Never   reads more of a ledger at once than a wake has time for.
+The query "ledgers" lists the lineage logs of an owner node that this node has, as originals or as
+replicas. "ledger" returns one part of a log without the task arguments, and the caller assembles
+the parts (zray/cli/lineage_graph.py). "runs" returns where and when tasks and calls ran.
 """
 
 from __future__ import annotations
@@ -28,67 +27,67 @@ from .task_rows import EVENTS_SCANNED_MAX, is_span, newest_events
 _PART_BYTES = 1 << 20
 _RUNS_ASKED_MAX = 1000
 _BEFORE_MAX = 3
-"""Calls before one that are named; the others are counted."""
+"""The number of an actor's preceding calls that are named. Earlier ones are only counted."""
 _TOGETHER = 500
 
 
-def _ledgers_of(node: Parts, home: bytes) -> Iterator[tuple[int, str, Ledger]]:
-    """Yield (incarnation, job, ledger) of a home's lineage, as far as it is kept here."""
-    if home == node.process:
-        for job, ledger in node.catalog.lineage.ledgers():
-            yield 0, job, ledger
+def _ledgers_of(node: Parts, owner_node: bytes) -> Iterator[tuple[int, str, Ledger]]:
+    """Yield (incarnation, job, log) for each of an owner node's logs that this node has."""
+    if owner_node == node.process:
+        for job, log in node.catalog.lineage.ledgers():
+            yield 0, job, log
     elif node.others is not None:
-        for (of, incarnation), copies in node.others.lineage.kept.items():
-            if of == home:
+        for (source, incarnation), copies in node.others.lineage.kept.items():
+            if source == owner_node:
                 for job, copy in copies.items():
                     yield incarnation, job, copy.ledger
 
 
 def ledgers(node: Parts, arguments: dict[str, Any], done: Done) -> None:
-    """Answer "ledgers" {"home"}: [incarnation, job, where it begins, where it ends] of each."""
-    home = _bytes_in(arguments, "home", PROCESS_ID_BYTES)
+    """Handle "ledgers" {"home"}: return [incarnation, job, start, end] for each log."""
+    owner_node = _bytes_in(arguments, "home", PROCESS_ID_BYTES)
 
-    def told(*_answers: Any) -> None:
-        node.queries.work_out(_ledger_rows(node, home), done)
+    def on_flushed(*_replies: Any) -> None:
+        node.queries.work_out(_ledger_rows(node, owner_node), done)
 
-    # What processes have to say of it comes before their answers.
-    node.process_questions.ask_events(lambda: node.process_questions.ask_all(told))
+    # Processes send their buffered lineage records before they reply.
+    node.process_questions.ask_events(lambda: node.process_questions.ask_all(on_flushed))
 
 
-def _ledger_rows(node: Parts, home: bytes) -> Steps[list[list[Any]]]:
+def _ledger_rows(node: Parts, owner_node: bytes) -> Steps[list[list[Any]]]:
     rows: list[list[Any]] = []
-    for each in list(_ledgers_of(node, home)):
+    for each in list(_ledgers_of(node, owner_node)):
         rows.append(_row(*each))
         yield
     return rows
 
 
-def _row(incarnation: int, job: str, found: Ledger) -> list[Any]:
-    return [incarnation, job, found.first_position, found.flush()]
+def _row(incarnation: int, job: str, log: Ledger) -> list[Any]:
+    return [incarnation, job, log.first_position, log.flush()]
 
 
 def ledger(node: Parts, arguments: dict[str, Any], done: Done) -> None:
-    """Answer "ledger" {"home", "incarnation", "job", "position"}: a part from a position on.
+    """Handle "ledger" {"home", "incarnation", "job", "position"}: return a part of a log.
 
-    The first row is where the next part begins, or -1 where there is no more. The others are
-    ["class", client, number, name], ["tasks", client, class, first, count, refs by item or null]
-    and ["origins", client, notes, dropped].
+    The first row is the position of the next part, or -1 at the end. The others are ["class",
+    client, number, name], ["tasks", client, class, first, count, refs by item or null] and
+    ["origins", client, records, dropped].
     """
-    home = _bytes_in(arguments, "home", PROCESS_ID_BYTES)
-    life, position = arguments.get("incarnation"), arguments.get("position")
-    if type(life) is not int or type(position) is not int or position < 0:
-        raise RemoteProtocolError("a part of a ledger is named by life and position")
-    for incarnation, job, found in _ledgers_of(node, home):
-        if (incarnation, job) == (life, arguments.get("job")):
-            done(_part(found, position), None)
+    owner_node = _bytes_in(arguments, "home", PROCESS_ID_BYTES)
+    requested_incarnation, position = arguments.get("incarnation"), arguments.get("position")
+    if type(requested_incarnation) is not int or type(position) is not int or position < 0:
+        raise RemoteProtocolError("a part of a lineage log needs an incarnation and a position")
+    for incarnation, job, log in _ledgers_of(node, owner_node):
+        if (incarnation, job) == (requested_incarnation, arguments.get("job")):
+            done(_part(log, position), None)
             return
-    done([-1], None)  # Its job has ended meanwhile.
+    done([-1], None)  # The job has ended in the meantime.
 
 
-def _part(found: Ledger, position: int) -> list[Any]:
+def _part(log: Ledger, position: int) -> list[Any]:
     rows: list[Any] = []
     nbytes = 0
-    for first, blob in found.blobs_behind(position):
+    for first, blob in log.blobs_behind(position):
         position = first + 1
         rows += filter(None, map(_without_arguments, unpack_blob(blob) or ()))
         nbytes += len(blob)
@@ -105,33 +104,33 @@ def _without_arguments(record: bytes) -> list[Any] | None:
         number, spec = rest
         return [kind, client, number, TaskSpec(*spec).name]
     if kind in ("tasks", "took"):
-        row, kept = rest
-        refs = kept if kind == "took" else references_in_row(row, kept)
+        row, payload = rest
+        refs = payload if kind == "took" else references_in_row(row, payload)
         class_number, first, count, *_ = row
         return ["tasks", client, class_number, first, count, refs]
     return [kind, client, *rest]
 
 
-# -- what ran --------------------------------------------------------------------------------------
+# -- runs ----------------------------------------------------------------------------------------
 
 
 def runs(node: Parts, arguments: dict[str, Any], done: Done) -> None:
-    """Answer "runs" {"ids"}: a row for each task or call among them that is in the events here."""
-    wanted = arguments.get("ids")
-    if type(wanted) is not list or len(wanted) > _RUNS_ASKED_MAX:
-        raise RemoteProtocolError(f"runs are asked for by a list of {_RUNS_ASKED_MAX} ids at most")
-    if not all(type(each) is bytes and len(each) == OBJECT_ID_BYTES for each in wanted):
-        raise RemoteProtocolError("a task is named by an id of 16 bytes")
-    node.process_questions.ask_events(lambda: node.queries.work_out(_runs(node, wanted), done))
+    """Handle "runs" {"ids"}: return a row for each task or call that is in the local events."""
+    task_ids = arguments.get("ids")
+    if type(task_ids) is not list or len(task_ids) > _RUNS_ASKED_MAX:
+        raise RemoteProtocolError(f"ids must be a list of at most {_RUNS_ASKED_MAX} task ids")
+    if not all(type(each) is bytes and len(each) == OBJECT_ID_BYTES for each in task_ids):
+        raise RemoteProtocolError("a task id must have 16 bytes")
+    node.process_questions.ask_events(lambda: node.queries.work_out(_runs(node, task_ids), done))
 
 
-def _runs(node: Parts, wanted: list[bytes]) -> Steps[list[dict[str, Any]]]:
-    found: list[dict[str, Any]] = []
+def _runs(node: Parts, task_ids: list[bytes]) -> Steps[list[dict[str, Any]]]:
+    rows: list[dict[str, Any]] = []
     numbers: dict[bytes, list[int]] = {}
-    for identity in sorted(wanted):
-        numbers.setdefault(owner_of(identity), []).append(number_of(identity))
+    for task_id in sorted(task_ids):
+        numbers.setdefault(owner_of(task_id), []).append(number_of(task_id))
     calls: dict[tuple[str, str], list[dict[str, Any]]] = {}
-    """By worker and class, the oldest first."""
+    """The actor calls by worker and class, oldest first."""
     batches = yield from newest_events(node, EVENTS_SCANNED_MAX)
     for at, event in enumerate(chain.from_iterable(reversed(batches))):
         if at % _TOGETHER == _TOGETHER - 1:
@@ -139,29 +138,33 @@ def _runs(node: Parts, wanted: list[bytes]) -> Steps[list[dict[str, Any]]]:
         fields = event.fields
         if event.kind not in ("task_executed", "call_executed") or not is_span(fields):
             continue
-        of_actor: list[dict[str, Any]] = []
+        actor_calls: list[dict[str, Any]] = []
         if event.kind == "call_executed" and not str(fields["function"]).endswith(".__init__"):
-            place = str(fields["worker"]), str(fields["function"]).partition(".")[0]
-            of_actor = calls.setdefault(place, [])
-            of_actor.append(fields)
+            key = str(fields["worker"]), str(fields["function"]).partition(".")[0]
+            actor_calls = calls.setdefault(key, [])
+            actor_calls.append(fields)
         client, first = owner_of(fields["task"]), number_of(fields["task"])
-        own = numbers.get(client, [])
-        for number in own[bisect_left(own, first) : bisect_left(own, first + fields["count"])]:
-            found.append(_run(event.kind, fields, object_id(client, number), of_actor))
-    return found
+        client_numbers = numbers.get(client, [])
+        for number in client_numbers[
+            bisect_left(client_numbers, first) : bisect_left(
+                client_numbers, first + fields["count"]
+            )
+        ]:
+            rows.append(_run(event.kind, fields, object_id(client, number), actor_calls))
+    return rows
 
 
 def _run(
-    kind: str, fields: dict[str, Any], identity: bytes, of_actor: list[dict[str, Any]]
+    kind: str, fields: dict[str, Any], task_id: bytes, actor_calls: list[dict[str, Any]]
 ) -> dict[str, Any]:
     before: list[list[Any]] = []
     if fields["count"] == 1:
-        for each in reversed(of_actor[-1 - _BEFORE_MAX : -1]):
+        for each in reversed(actor_calls[-1 - _BEFORE_MAX : -1]):
             if each["count"] > 1:
-                break  # Of quick calls that were noted together only the first has its id there.
+                break  # A coalesced span has only the id of its first call.
             before.append([each["task"], each["function"]])
     return {
-        "id": identity,
+        "id": task_id,
         "kind": "call" if kind == "call_executed" else "task",
         "name": fields["function"],
         "worker": fields["worker"],
@@ -170,12 +173,12 @@ def _run(
         "failed": bool(fields["failed"]),
         "together": fields["count"],
         "before": before,
-        "earlier": sum(each["count"] for each in of_actor[:-1]) - len(before),
+        "earlier": sum(each["count"] for each in actor_calls[:-1]) - len(before),
     }
 
 
 def _bytes_in(arguments: dict[str, Any], name: str, length: int) -> bytes:
-    found = arguments.get(name)
-    if type(found) is not bytes or len(found) != length:
-        raise RemoteProtocolError(f"{name} is an id of {length} bytes")
-    return found
+    value = arguments.get(name)
+    if type(value) is not bytes or len(value) != length:
+        raise RemoteProtocolError(f"{name} must be an id of {length} bytes")
+    return value

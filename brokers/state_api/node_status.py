@@ -1,8 +1,4 @@
-"""What a node tells people about itself.
-
-What    Answers to INSPECT: status, nodes, resources, workers, actors, tasks, objects.
-Never   changes anything.
-"""
+"""Handlers for the INSPECT queries that a node answers without asking other nodes."""
 
 from __future__ import annotations
 
@@ -31,7 +27,7 @@ from .interfaces import Others, Parts
 from .state_rows import amounts, object_row
 
 _TOGETHER = 1000
-"""Objects that are counted in one step."""
+"""The number of objects that are counted in one step."""
 
 _WHERE = {
     "IN_MEMORY": "memory",
@@ -42,13 +38,13 @@ _WHERE = {
 }
 
 
-def inspect(node: Parts, what: str, arguments: dict[str, Any]) -> Steps[Any]:
-    """Return the answer to one question, as plain msgpack types."""
-    rule = _QUESTIONS.get(what)
-    if rule is None:
-        raise RemoteProtocolError(f"unknown question {what!r}")
-    found = rule(node, arguments)
-    return (yield from found) if isinstance(found, Generator) else found
+def inspect(node: Parts, name: str, arguments: dict[str, Any]) -> Steps[Any]:
+    """Return the reply to a query, in plain msgpack types."""
+    handler = _QUESTIONS.get(name)
+    if handler is None:
+        raise RemoteProtocolError(f"unknown query {name!r}")
+    result = handler(node, arguments)
+    return (yield from result) if isinstance(result, Generator) else result
 
 
 def _status(node: Parts, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
@@ -81,7 +77,7 @@ def _status(node: Parts, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
 
 
 def _uses(node: Parts) -> list[dict[str, Any]]:
-    """Return {"name", "text"} of functions and classes that use much more than they ask for."""
+    """Return {"name", "text"} for the functions and classes that use far more than requested."""
     memory_bytes = node.resources.total.get(MEMORY, 0) // RESOURCE_UNITS
     return node.scheduler.fitting.uses.notes(memory_bytes)
 
@@ -103,14 +99,14 @@ def _count_objects(node: Parts) -> Steps[dict[str, int]]:
         yield
     lineage = node.objects.reconstruction
     counts["made_again"], counts["not_repeatable"] = lineage.run_count, 0
-    for origins in in_steps(list(lineage.origins.values()), _TOGETHER):
-        counts["not_repeatable"] += count_not_repeatable(origins)
+    for tasks in in_steps(list(lineage.origins.values()), _TOGETHER):
+        counts["not_repeatable"] += count_not_repeatable(tasks)
         yield
     return counts
 
 
 def _count_actors(node: Parts) -> Steps[dict[str, int]]:
-    """Return how many there are by state."""
+    """Return the number of actors in each state."""
     counts: Counter[str] = Counter()
     for actors in in_steps(list(node.dispatcher.actors.values()), _TOGETHER):
         counts.update(actor.state for actor in actors)
@@ -119,7 +115,7 @@ def _count_actors(node: Parts) -> Steps[dict[str, int]]:
 
 
 def _losses(node: Parts) -> list[dict[str, Any]]:
-    """Return the nodes that were lost lately, the newest first."""
+    """Return the recently lost nodes, newest first."""
     return [
         {"node_id": lost.node.hex(), "at": lost.at, "reason": lost.reason}
         for lost in reversed(node.others.lost_nodes if node.others is not None else ())
@@ -127,55 +123,55 @@ def _losses(node: Parts) -> list[dict[str, Any]]:
 
 
 def _cluster(node: Parts, _arguments: dict[str, Any]) -> dict[str, Any] | None:
-    """Of a node among others: where it is reached, whom it knows and whom it tries to join."""
-    others = node.others
-    if others is None:
+    """Return this node's addresses, its peers, and the state of its joining."""
+    cluster = node.others
+    if cluster is None:
         return None
-    gcs = others.gcs()
+    gcs = cluster.gcs()
     awaited = ""
-    if gcs is not None and not gcs.is_joined and others.gcs_relay() is not None:
-        awaited = gcs.whereabouts.awaited({each.address for each in others.members.values()})
+    if gcs is not None and not gcs.is_joined and cluster.gcs_relay() is not None:
+        awaited = gcs.whereabouts.awaited({each.address for each in cluster.members.values()})
     return {
-        "address": others.inbox.address,
-        "bulk_address": others.objects_elsewhere.address,
+        "address": cluster.inbox.address,
+        "bulk_address": cluster.objects_elsewhere.address,
         "keys": node.settings["cluster"].get("keys"),
         "role": node.role,
-        # A node can go on among others without a GCS, and a driver's could not.
-        "has_joined": bool(others.members.nodes)
-        and (node.role is Role.NODE or others.is_settled()),
+        # A full node can work in a cluster without the GCS, but a driver's own node cannot.
+        "has_joined": bool(cluster.members.nodes)
+        and (node.role is Role.NODE or cluster.is_settled()),
         "waiting": awaited,
         "gcs": None if gcs is None else gcs.whereabouts.leader.removeprefix("tcp://"),
         "voters": []
         if gcs is None
         else [each.removeprefix("tcp://") for each in gcs.whereabouts.voters],
         "nodes": (node.role is Role.NODE) + len(_others(node)),
-        "drivers_elsewhere": len(others.members) - len(others.members.nodes),
-        "joining": sorted(others.members.joining.values()),
-        "refused": dict(others.refusals.by_address),
-        "silent": sorted(others.refusals.silent),
-        "security": _security(others),
-        "transfers": others.objects_elsewhere.statistics(),
-        "lineage": others.lineage.statistics(),
+        "drivers_elsewhere": len(cluster.members) - len(cluster.members.nodes),
+        "joining": sorted(cluster.members.joining.values()),
+        "refused": dict(cluster.refusals.by_address),
+        "silent": sorted(cluster.refusals.silent),
+        "security": _security(cluster),
+        "transfers": cluster.objects_elsewhere.statistics(),
+        "lineage": cluster.lineage.statistics(),
         "successor": "" if gcs is None else gcs.succession.successor.hex(),
         "resources": _resources(node, {}),
     }
 
 
-def _security(others: Others) -> dict[str, Any]:
-    """Who is not let in, and which list of keys says so."""
-    keys = others.keys
+def _security(cluster: Others) -> dict[str, Any]:
+    """Return the rejected peers and the version of the key list that rejects them."""
+    keys = cluster.keys
     return {
         "roster_version": None if keys is None else keys.roster.version,
-        "unreadable_keys": others.roster.trouble,
-        "refused_connections": dict(others.inbox.refused),
-        "refused_bulk_connections": others.objects_elsewhere.bulk.refused_connections,
-        "refused_messages": others.refused(),
-        "shut_out": others.refusals.rows(),
+        "unreadable_keys": cluster.roster.trouble,
+        "refused_connections": dict(cluster.inbox.refused),
+        "refused_bulk_connections": cluster.objects_elsewhere.bulk.refused_connections,
+        "refused_messages": cluster.refused(),
+        "shut_out": cluster.refusals.rows(),
     }
 
 
 def _nodes(node: Parts, arguments: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return a row for this node, then one for each other one, and with ``dead`` for lost ones."""
+    """Return rows for this node, the other nodes and, if "dead" is set, the lost ones."""
     address = "tcp://127.0.0.1:0" if node.others is None else node.others.inbox.address
     table = node.scheduler.borrowing.table
     own = {
@@ -187,7 +183,7 @@ def _nodes(node: Parts, arguments: dict[str, Any]) -> list[dict[str, Any]]:
     }
     load = node.scheduler.borrowing.report(node.loop.now)
     others = sorted(_other_nodes(node), key=itemgetter("node"))
-    # A node that has not yet told what it has is not counted: no work can go there.
+    # A node that has not reported its resources yet is omitted, because no work can go there.
     known = [(row, table.rows[row["node"]]) for row in others if row["node"] in table.rows]
     if node.role is Role.NODE:
         known.insert(0, (own, load))
@@ -196,7 +192,7 @@ def _nodes(node: Parts, arguments: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _lost_nodes(node: Parts) -> list[dict[str, Any]]:
-    """Return a row for each node that was here and is gone, the last one first."""
+    """Return a row for each lost node, newest first."""
     if node.others is None:
         return []
     lost = {each.node: each for each in node.others.lost_nodes}
@@ -225,7 +221,7 @@ def _place(address: str) -> dict[str, Any]:
 
 
 def _other_nodes(node: Parts) -> list[dict[str, Any]]:
-    """Return for each other node who and where it is; what it has is in the load table."""
+    """Return the id and address of each other node. The load table has its resources."""
     if node.others is None:
         return []
     return [
@@ -241,7 +237,7 @@ def _other_nodes(node: Parts) -> list[dict[str, Any]]:
 
 
 def _node_row(row: dict[str, Any], load: NodeLoad) -> dict[str, Any]:
-    """Return a row as Ray names its columns, with what zray knows beside."""
+    """Return a node's row with Ray's column names, plus some of zray's own."""
     return {
         **_place(row["address"]),
         "NodeID": row["node"].hex(),
@@ -261,7 +257,7 @@ def _node_row(row: dict[str, Any], load: NodeLoad) -> dict[str, Any]:
 
 
 def _resources(node: Parts, _arguments: dict[str, Any]) -> dict[str, dict[str, float]]:
-    """Return what all nodes have and what of it is free."""
+    """Return the total and the available resources of the cluster."""
     total, available = Counter(node.resources.total), Counter(node.resources.available)
     for other in _others(node):
         total.update(other.total)
@@ -271,11 +267,11 @@ def _resources(node: Parts, _arguments: dict[str, Any]) -> dict[str, dict[str, f
 
 def _others(node: Parts) -> list[NodeLoad]:
     table = node.scheduler.borrowing.table
-    return [row for identity, row in table.rows.items() if identity != table.own]
+    return [row for node_id, row in table.rows.items() if node_id != table.own]
 
 
 def _totals(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, int]]:
-    """Return what each node has, in units, this one first."""
+    """Return the total resources of each node in units, this node first."""
     return [dict(node.resources.total), *(outside_groups(other.total) for other in _others(node))]
 
 
@@ -302,28 +298,28 @@ def _actors(node: Parts, _arguments: dict[str, Any]) -> Steps[list[dict[str, Any
 
 
 def _pid_of_program(node: Parts, record: ActorRecord) -> int:
-    """Return which program serves an actor; 0: it lives in a worker."""
+    """Return the pid of the program that serves an actor, or 0 if it runs in a worker."""
     process = node.processes.by_id.get(record.worker_id)
     return process.pid if process is not None and process.role == "driver" else 0
 
 
 def _workers(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
     rows = []
-    loans = node.scheduler.lending.lent
-    for identity, worker in node.scheduler.workers.items():
-        process = node.workers.by_process.get(identity)
+    grants = node.scheduler.lending.lent
+    for worker_id, worker in node.scheduler.workers.items():
+        process = node.workers.by_process.get(worker_id)
         rows.append(
             {
-                "worker": identity.hex(),
+                "worker": worker_id.hex(),
                 "pid": process.pid if process else 0,
                 "state": worker.state,
                 "blocked": worker.blocked,
                 "runs": process.label if process else "",
                 "outstanding_tasks": sum(w.high - w.low for w in worker.outstanding),
-                "hosts_actor": not worker.pooled and identity not in loans,
+                "hosts_actor": not worker.pooled and worker_id not in grants,
                 "job": job_of(worker.env),
-                "node": node_of(identity).hex(),
-                "lent_to": loans[identity].borrower.hex() if identity in loans else "",
+                "node": node_of(worker_id).hex(),
+                "lent_to": grants[worker_id].borrower.hex() if worker_id in grants else "",
             }
         )
     return rows
@@ -331,9 +327,9 @@ def _workers(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
 
 def _tasks(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
     rows = [_task_row(work, "QUEUED") for work in node.scheduler.queues.all_ranges()]
-    for identity, worker in node.scheduler.workers.items():
+    for worker_id, worker in node.scheduler.workers.items():
         rows += [
-            {**_task_row(work, "AT_WORKER"), "worker": identity.hex()}
+            {**_task_row(work, "AT_WORKER"), "worker": worker_id.hex()}
             for work in worker.outstanding
         ]
     return rows
@@ -379,14 +375,14 @@ def _jobs(node: Parts, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
 
 def _missing_actor(node: Parts, arguments: dict[str, Any]) -> str:
     """Explain why get_actor() has found no actor, from the actors that this node has managed."""
-    dispatcher, wanted = node.dispatcher, arguments["namespace"]
-    holders = dispatcher.recent_names.holders(arguments["name"])
-    living = [namespace for namespace, actor in holders.items() if actor in dispatcher.actors]
-    if living and wanted not in holders:
+    manager, requested = node.dispatcher, arguments["namespace"]
+    holders = manager.recent_names.holders(arguments["name"])
+    living = [namespace for namespace, actor in holders.items() if actor in manager.actors]
+    if living and requested not in holders:
         return f"it lives in another namespace: pass namespace={living[-1]!r}"
     advice = 'An actor outlives its handles and its driver only with lifetime="detached"'
-    latest = holders.get(wanted) or next(reversed(list(holders.values())), b"")
-    if death := dispatcher.dead.get(latest):
+    latest = holders.get(requested) or next(reversed(list(holders.values())), b"")
+    if death := manager.dead.get(latest):
         cause = death.cause if isinstance(death.cause, str) else "it exited, or its __init__ failed"
         return f"it has ended ({cause}). {advice}"
     return (

@@ -1,10 +1,8 @@
-"""Questions over links: asked of nodes, answered here for other nodes, a page at a time.
+"""Sends state queries to other nodes, and answers theirs.
 
-What    ask() puts a question to some nodes, this one among them, and gives what has come when all
-        have answered or their time is over. A question of another node is answered by the same
-        rule as one of ours; what does not fit into a page waits until it is asked for.
-Never   waits, or knows what is asked: brokers/state_api/local_handlers.py does.
-Spec    RFC 5905 (NTP), section 8, for the difference between two clocks.
+The same handlers serve local and remote queries (local_handlers.py). A reply is sent one page at a
+time, on request, so that megabytes of rows never delay a control message on the link. The
+timestamps in each page give the clock skew between two nodes, as in NTP (RFC 5905, section 8).
 """
 
 from __future__ import annotations
@@ -34,17 +32,17 @@ from .scatter_gather import Gathered, Gatherings, NextPage
 
 _PACKED_TOGETHER = 100
 _KEPT_ROWS_MAX = 4 * QUERY_ROWS_MAX
-"""Rows that are kept for others to fetch: a hostile one may ask and never fetch."""
+"""The limit on buffered reply rows, because a hostile node may query and never fetch."""
 
 Done = Callable[[list[Any], Exception | None], None]
-"""Called once with the rows of an answer, or with why there are none."""
+"""A callback that is called once, with the rows of a reply or with an error."""
 Answer = Callable[[dict[str, Any], Done], None]
-"""Answers one kind of question about this node."""
+"""The handler for one kind of query about this node."""
 
 
 @define
 class _Kept:
-    """Pages of an answer that another node has not asked for yet."""
+    """The pages of a reply that another node has not fetched yet."""
 
     pages: deque[list[Any]]
     until: float
@@ -52,11 +50,11 @@ class _Kept:
 
 @frozen
 class Clock:
-    """How another node's clock differs from ours.
+    """The offset of another node's clock.
 
     Args:
-        ahead_s: its clock less ours, in seconds.
-        error_s: by how much that may be wrong: half of what the messages took.
+        ahead_s: its clock minus this node's, in seconds.
+        error_s: the uncertainty, which is half of the round-trip time.
     """
 
     ahead_s: float
@@ -64,28 +62,27 @@ class Clock:
 
     @property
     def is_off(self) -> bool:
-        """Whether it differs for certain."""
+        """Return whether the offset exceeds its uncertainty."""
         return abs(self.ahead_s) > self.error_s
 
 
 class Queries:
-    """The questions of one node, and those of others to it.
+    """The outgoing and incoming queries of one node.
 
     Args:
         process: the id of this node.
-        loop: of this node.
-        answer_to: returns what answers a question about this node, by its name.
+        handler_for: returns the local handler of a query, given its name.
     """
 
     members: Members | None = None
-    """The other nodes; None where this one is alone."""
+    """The other nodes, or None if this node is not in a cluster."""
 
     def __init__(
-        self, process: NodeId, loop: Loop, answer_to: Callable[[str], Answer | None]
+        self, process: NodeId, loop: Loop, handler_for: Callable[[str], Answer | None]
     ) -> None:
         self._process = process
         self._loop = loop
-        self._answer_to = answer_to
+        self._answer_to = handler_for
         self._gatherings = Gatherings(
             answer_s=QUERY_ANSWER_S, timeout_s=QUERY_TIMEOUT_S, open_max=QUERIES_MAX
         )
@@ -93,60 +90,59 @@ class Queries:
         self._sent_at: dict[tuple[int, NodeId], float] = {}
         self._kept: dict[tuple[NodeId, int], _Kept] = {}
         self.slices = Slices()
-        """Answers that are being worked out, of this node or merged of all."""
+        """The replies that are being computed or merged."""
         self.clocks: dict[NodeId, Clock] = {}
-        """Of other nodes, as the answers to questions have shown."""
+        """The clock offsets of other nodes, measured from their replies."""
 
     def __bool__(self) -> bool:
         return bool(self._gatherings or self._kept or self.slices)
 
-    # -- asking ----------------------------------------------------------------------------------
+    # -- outgoing queries ------------------------------------------------------------------------
 
     def ask(
         self,
         nodes: Iterable[NodeId],
-        what: str,
+        name: str,
         arguments: dict[str, Any],
         done: Callable[[Gathered], None],
         *,
         rows_max: int,
         own: Mapping[NodeId, dict[str, Any]] | None = None,
     ) -> int:
-        """Put a question to some nodes; returns its number.
+        """Send a query to some nodes, and return its number.
 
         Args:
-            nodes: this one may be among them. Others that are no nodes answer by took().
-            what: its name.
-            arguments: plain types.
-            done: called once, after this call has returned.
-            rows_max: rows of all nodes together.
-            own: further arguments for one node alone.
+            nodes: the sources, which may include this node. The caller supplies the reply of a
+                source that is not a node through add_reply().
+            done: called once, after this method has returned.
+            rows_max: the limit on the rows of all sources together.
+            per_node: additional arguments for individual nodes.
 
         Raises:
-            ClusterError: too many questions are open.
+            ClusterError: too many queries are in progress.
         """
-        members, wanted = self.members, list(dict.fromkeys(nodes))
-        number = self._gatherings.begin(wanted, rows_max=rows_max, now=self._loop.now)
+        members, sources = self.members, list(dict.fromkeys(nodes))
+        number = self._gatherings.begin(sources, rows_max=rows_max, now=self._loop.now)
         self._done[number] = done
-        for each in wanted:
-            its = arguments if own is None else {**arguments, **own.get(each, {})}
+        for each in sources:
+            node_arguments = arguments if own is None else {**arguments, **own.get(each, {})}
             if each == self._process:
-                self._ask_here(number, what, its)
+                self._ask_here(number, name, node_arguments)
             elif members is not None and each in members:
                 self._sent_at[number, each] = time.time()
-                members.send(each, peer_messages.QUERY, number, what, its)
+                members.send(each, peer_messages.QUERY, number, name, node_arguments)
         return number
 
-    def _ask_here(self, number: int, what: str, arguments: dict[str, Any]) -> None:
-        def took(rows: list[Any], error: Exception | None) -> None:
+    def _ask_here(self, number: int, name: str, arguments: dict[str, Any]) -> None:
+        def on_reply(rows: list[Any], error: Exception | None) -> None:
             self.took(number, self._process, rows, error)
 
-        self.answer(what, arguments, took)
+        self.answer(name, arguments, on_reply)
 
     def took(
         self, number: int, source: NodeId, rows: list[Any], error: Exception | None = None
     ) -> None:
-        """A source that is asked by other means has answered, or can't."""
+        """Record the reply or the failure of a source that was queried by other means."""
         if error is None:
             self._gatherings.took(number, source, rows, more=False, now=self._loop.now)
         else:
@@ -162,25 +158,25 @@ class Queries:
         received_at: float,
         sent_at: float,
     ) -> None:
-        """QUERY_ROWS: a page of another node."""
-        asked_at = self._sent_at.pop((number, peer), None)
-        if asked_at is not None:
-            self._look_at_clock(peer, asked_at, received_at, sent_at)
+        """Handle QUERY_ROWS."""
+        requested_at = self._sent_at.pop((number, peer), None)
+        if requested_at is not None:
+            self._look_at_clock(peer, requested_at, received_at, sent_at)
         if error is not None:
             self._gatherings.failed(number, peer, error)
         else:
             self._gatherings.took(number, peer, rows, more=more, now=self._loop.now)
 
     def _look_at_clock(
-        self, peer: NodeId, asked_at: float, received_at: float, sent_at: float
+        self, peer: NodeId, requested_at: float, received_at: float, sent_at: float
     ) -> None:
         now = time.time()
-        ahead_s = ((received_at - asked_at) + (sent_at - now)) / 2
-        error_s = max(0.0, (now - asked_at) - (sent_at - received_at)) / 2
+        ahead_s = ((received_at - requested_at) + (sent_at - now)) / 2
+        error_s = max(0.0, (now - requested_at) - (sent_at - received_at)) / 2
         self.clocks[peer] = Clock(ahead_s, error_s)
 
     def node_lost(self, node: NodeId, reason: str) -> None:
-        """Another node is gone: nobody waits for it, and it asks for nothing more."""
+        """Stop waiting for a lost node, and drop the pages that were buffered for it."""
         self._gatherings.source_lost(node, f"it is gone: {reason}")
         self.clocks.pop(node, None)
         for peer, request in list(self._kept):
@@ -188,18 +184,18 @@ class Queries:
                 del self._kept[peer, request]
 
     def settle(self, now: float) -> None:
-        """Give the answers that need wait no longer; forget pages that nobody asks for."""
+        """Complete the finished queries, run a time slice, and drop expired pages."""
         self._gatherings.tick(now)
         self._obey()
         until = time.perf_counter() + SLICE_S
         while self.slices.go_on(until):
             self._obey()
-        for key, kept in list(self._kept.items()):
-            if now > kept.until:
+        for key, buffered in list(self._kept.items()):
+            if now > buffered.until:
                 del self._kept[key]
 
     def _obey(self) -> None:
-        # What is answered may ask the next question, and have it answered here, at once.
+        # A callback may start another query, which this node may answer at once.
         while self._gatherings.commands:
             commands, self._gatherings.commands = self._gatherings.commands, []
             for command in commands:
@@ -208,72 +204,72 @@ class Queries:
                 else:
                     self._give(command)
 
-    def _give(self, gathered: Gathered) -> None:
-        number = gathered.number
+    def _give(self, result: Gathered) -> None:
+        number = result.number
         self._sent_at = {key: at for key, at in self._sent_at.items() if key[0] != number}
-        self._done.pop(number)(gathered)
+        self._done.pop(number)(result)
 
     def _ask_for_more(self, command: NextPage) -> None:
         if self.members is not None:
             self._sent_at[command.number, command.source] = time.time()
             self.members.send(command.source, peer_messages.QUERY_NEXT, command.number)
 
-    # -- answering -------------------------------------------------------------------------------
+    # -- incoming queries ------------------------------------------------------------------------
 
     def work_out(self, rows: Steps[list[Any]], done: Done) -> None:
-        """Answer with rows that take a while, or with why a disk can't be read."""
-        self.slices.begin(rows, lambda found, error: done(found or [], error))
+        """Compute a reply incrementally, and pass its rows or its error to ``done``."""
+        self.slices.begin(rows, lambda result, error: done(result or [], error))
 
-    def answer(self, what: str, arguments: dict[str, Any], done: Done) -> None:
-        """Answer a question about this node, of whoever asks."""
-        rule = self._answer_to(what)
-        if rule is None:
-            done([], errors.RemoteProtocolError(f"it does not know the question {what!r}"))
+    def answer(self, name: str, arguments: dict[str, Any], done: Done) -> None:
+        """Run the local handler of a query."""
+        handler = self._answer_to(name)
+        if handler is None:
+            done([], errors.RemoteProtocolError(f"it does not know the query {name!r}"))
             return
         try:
-            rule(arguments, done)
+            handler(arguments, done)
         except errors.ZrayError as error:
             done([], error)
 
-    def asked(self, peer: NodeId, request: int, what: str, arguments: dict[str, Any]) -> None:
-        """QUERY: another node asks."""
+    def asked(self, peer: NodeId, request: int, name: str, arguments: dict[str, Any]) -> None:
+        """Handle QUERY from another node."""
         received_at = time.time()
 
-        def answered(rows: list[Any], error: Exception | None) -> None:
+        def on_reply(rows: list[Any], error: Exception | None) -> None:
             if error is not None:
                 self._send_page(peer, request, [], False, str(error), received_at)
                 return
-            self.slices.begin(_pages(rows), paged)
+            self.slices.begin(_pages(rows), on_paged)
 
-        def paged(found: list[list[Any]], _error: Exception | None) -> None:
-            pages = deque(found)
+        def on_paged(all_pages: list[list[Any]], _error: Exception | None) -> None:
+            pages = deque(all_pages)
             first = pages.popleft()
             if pages and (len(self._kept) >= QUERIES_MAX or self._kept_len > _KEPT_ROWS_MAX):
-                said = "too many answers wait to be fetched from it: ask again in a moment"
-                self._send_page(peer, request, [], False, said, received_at)
+                reason = "too many of its replies are waiting to be fetched: ask again in a moment"
+                self._send_page(peer, request, [], False, reason, received_at)
                 return
             if pages:
                 self._keep(peer, request, pages)
             self._send_page(peer, request, first, bool(pages), None, received_at)
 
-        self.answer(what, arguments, answered)
+        self.answer(name, arguments, on_reply)
 
     def more_wanted(self, peer: NodeId, request: int) -> None:
-        """QUERY_NEXT: another node is ready for the next page."""
+        """Handle QUERY_NEXT."""
         received_at = time.time()
-        kept = self._kept.pop((peer, request), None)
-        if kept is None:
-            said = "it keeps an answer for a few seconds, and those are over"
-            self._send_page(peer, request, [], False, said, received_at)
+        buffered = self._kept.pop((peer, request), None)
+        if buffered is None:
+            reason = "its reply expired before it was fetched"
+            self._send_page(peer, request, [], False, reason, received_at)
             return
-        page = kept.pages.popleft()
-        if kept.pages:
-            self._keep(peer, request, kept.pages)
-        self._send_page(peer, request, page, bool(kept.pages), None, received_at)
+        page = buffered.pages.popleft()
+        if buffered.pages:
+            self._keep(peer, request, buffered.pages)
+        self._send_page(peer, request, page, bool(buffered.pages), None, received_at)
 
     @property
     def _kept_len(self) -> int:
-        return sum(len(page) for kept in self._kept.values() for page in kept.pages)
+        return sum(len(page) for buffered in self._kept.values() for page in buffered.pages)
 
     def _keep(self, peer: NodeId, request: int, pages: deque[list[Any]]) -> None:
         self._kept[peer, request] = _Kept(pages, self._loop.now + 2 * QUERY_ANSWER_S)
@@ -293,7 +289,7 @@ class Queries:
 
 
 def _pages(rows: list[Any]) -> Steps[list[list[Any]]]:
-    """Divide rows into pages of QUERY_PAGE_BYTES; at least one, if an empty one."""
+    """Split rows into pages of QUERY_PAGE_BYTES. There is always at least one page."""
     pages: list[list[Any]] = [[]]
     size = 0
     for at, row in enumerate(rows):

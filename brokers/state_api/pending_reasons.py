@@ -1,9 +1,7 @@
-"""Why a task or an actor has no worker yet: its place in the queue, and what it lacks.
+"""Explains why a task or an actor has no worker yet.
 
-What    scheduled() finds a task in the scheduler; for_lease() and actor() say the same of who waits
-        for a leased worker, and of an actor's claim. What is lacking is named with who holds it,
-        and whether any node could ever meet it.
-Never   changes anything.
+An explanation gives the position in the queue, the missing resources and their holders, and whether
+any node could ever satisfy the request.
 """
 
 from __future__ import annotations
@@ -32,33 +30,33 @@ _NODES_FOLLOWED_MAX = 2
 
 
 def row(kind: str, state: str, text: str, **more: Any) -> Row:
-    """Return an explanation; ``next``, where it is given, has the places to look at then."""
+    """Return an explanation. Its "next" entry lists the targets to explain after it."""
     return {"kind": kind, "state": state, "text": text, "next": [], **more}
 
 
 def scheduled(node: Parts, client: bytes, number: int) -> Row | None:
-    """Explain a task that the scheduler has; None where it has it not."""
+    """Explain a task that the scheduler has, or return None if it does not have it."""
     scheduler = node.scheduler
-    for identity, worker in scheduler.workers.items():
+    for worker_id, worker in scheduler.workers.items():
         for position, work in enumerate(worker.outstanding):
             if work.task_class.client == client and _holds(work, number):
-                return _at_worker(node, identity, worker, position, work, number)
+                return _at_worker(node, worker_id, worker, position, work, number)
     for queue in (*scheduler.queues.by_shape.values(), *scheduler.queues.parked.values()):
         ahead = 0
         for work in queue:
             if work.task_class.client == client and _holds(work, number):
                 ahead += number - work.first - work.low
-                shape, total = work.shape, sum(each.high - each.low for each in queue)
-                why, following = lacking(node, shape.amounts, shape.where)
+                scheduling_key, total = work.shape, sum(each.high - each.low for each in queue)
+                reason, next_steps = lacking(node, scheduling_key.amounts, scheduling_key.where)
                 others = f" behind {ahead} of {total} tasks of its kind" if ahead else ""
                 return row(
                     "task",
                     "PENDING_NODE_ASSIGNMENT",
-                    f"queued at node {node.process.hex()}{others}: {why}",
+                    f"queued at node {node.process.hex()}{others}: {reason}",
                     name=work.name_of(number - work.first),
                     queue_position=ahead + 1,
                     queue_len=total,
-                    next=following,
+                    next=next_steps,
                 )
             ahead += work.high - work.low
     return None
@@ -69,16 +67,16 @@ def _holds(work: Range, number: int) -> bool:
 
 
 def _at_worker(
-    node: Parts, identity: bytes, worker: WorkerState, position: int, work: Range, number: int
+    node: Parts, worker_id: bytes, worker: WorkerState, position: int, work: Range, number: int
 ) -> Row:
     ahead = sum(each.high - each.low for each in list(worker.outstanding)[:position])
     ahead += number - work.first - work.low
-    home = node_of(identity)
-    lent = f", lent by node {home.hex()}" if home != node.process else ""
+    executing_node = node_of(worker_id)
+    origin = f", leased from node {executing_node.hex()}" if executing_node != node.process else ""
     since_s = node.loop.now - worker.reported
-    place = f"worker {identity.hex()}{lent}"
+    place = f"worker {worker_id.hex()}{origin}"
     text = (
-        f"handed to {place}, behind {ahead} that it has not reported on for {since_s:.1f} s"
+        (f"handed to {place}, behind {ahead} tasks that it has not reported on for {since_s:.1f} s")
         if ahead
         else f"at {place}"
     )
@@ -87,100 +85,102 @@ def _at_worker(
         "SUBMITTED_TO_WORKER" if ahead else "RUNNING",
         text,
         name=work.name_of(number - work.first),
-        next=[[home, identity, object_id(work.task_class.client, number)]],
+        next=[[executing_node, worker_id, object_id(work.task_class.client, number)]],
     )
 
 
 def for_lease(node: Parts, client: bytes, name: str) -> Row:
-    """Explain a task whose caller waits for a worker of its own."""
-    why = "the node is about to answer"
-    following: list[list[bytes]] = []
+    """Explain a task whose caller is waiting for a worker lease."""
+    reason = "the node is about to answer"
+    next_steps: list[list[bytes]] = []
     for task_class in node.scheduler.leases.waiting:
         if task_class.client == client:
-            shape = task_class.shape
-            why, following = lacking(node, shape.amounts, shape.where)
-    text = f"its caller waits for a worker that it may call directly: {why}"
-    return row("task", "PENDING_NODE_ASSIGNMENT", text, name=name, next=following)
+            scheduling_key = task_class.shape
+            reason, next_steps = lacking(node, scheduling_key.amounts, scheduling_key.where)
+    text = f"its caller waits for a worker that it may call directly: {reason}"
+    return row("task", "PENDING_NODE_ASSIGNMENT", text, name=name, next=next_steps)
 
 
 def actor(node: Parts, waiting: Actor, state: str) -> Row:
     """Explain an actor that has no worker."""
     scheduler = node.scheduler
-    why = "its worker is about to be started"
-    following: list[list[bytes]] = []
+    reason = "its worker is about to be started"
+    next_steps: list[list[bytes]] = []
     parked = scheduler.books.parked_claims.get(waiting.actor)
-    for position, claim in enumerate(scheduler.claims if parked is None else [parked]):
-        if claim.actor == waiting.actor:
-            needs = dict(claim.placement)
-            for name, units in claim.resources.items():
+    for position, request in enumerate(scheduler.claims if parked is None else [parked]):
+        if request.actor == waiting.actor:
+            needs = dict(request.placement)
+            for name, units in request.resources.items():
                 needs[name] = max(units, needs.get(name, 0))
-            why, following = lacking(node, needs, claim.where)
+            reason, next_steps = lacking(node, needs, request.where)
             if position:
-                why = f"number {position + 1} of {len(scheduler.claims)} that wait: {why}"
+                reason = f"number {position + 1} of {len(scheduler.claims)} in the queue: {reason}"
     if waiting.actor in node.dispatcher.hosts.waiting:
-        why = "a worker for actors that share one is about to be started"
+        reason = "a shared worker is about to be started"
     name = waiting.details["class"]
-    return row("actor", state, f"it has no place yet: {why}", name=name, next=following)
+    return row("actor", state, f"it has no worker yet: {reason}", name=name, next=next_steps)
 
 
-# -- what is lacking -------------------------------------------------------------------------------
+# -- missing resources ---------------------------------------------------------------------------
 
 
 def lacking(node: Parts, needs: Mapping[str, int], where: Where) -> tuple[str, list[list[bytes]]]:
-    """Return why something that needs these units does not begin, and whom that depends on."""
-    borrowing = node.scheduler.borrowing
+    """Return why work that needs these units cannot start, and the targets to explain next."""
+    spillback = node.scheduler.borrowing
     if where.group:
         unplaced = _unplaced_group(node, where.group)
         if unplaced is not None:
             return unplaced
-    never = shortage(where.request(needs), borrowing.table)
-    if never:
-        return f"no node can ever run it, as the cluster is: {never}", []
+    infeasible = shortage(where.request(needs), spillback.table)
+    if infeasible:
+        return f"no node can ever run it in the current cluster: {infeasible}", []
     if not node.scheduler.places.may_run_here(where, needs):
-        elsewhere, following = _elsewhere(node, needs, where)
-        asked = " and ".join(f"{_amount(units)} {name}" for name, units in as_asked(needs).items())
-        return f"it needs {asked or 'a node'}, elsewhere than here; {elsewhere}", following
+        remote, next_steps = _elsewhere(node, needs, where)
+        requested = " and ".join(
+            f"{_amount(units)} {name}" for name, units in as_asked(needs).items()
+        )
+        return f"it needs {requested or 'a node'} on another node; {remote}", next_steps
     if node.resources.fits(needs):
         return _no_process(node), []
-    here, following = _short_here(node, needs)
-    if borrowing.table.has_others():
-        elsewhere, others = _elsewhere(node, needs, where)
-        return f"{here}; {elsewhere}", [*following, *others]
-    return here, following
+    local, next_steps = _short_here(node, needs)
+    if spillback.table.has_others():
+        remote, others = _elsewhere(node, needs, where)
+        return f"{local}; {remote}", [*next_steps, *others]
+    return local, next_steps
 
 
 def here(node: Parts, needs: Mapping[str, int]) -> Row:
-    """Explain why this node lends nothing that holds these units."""
+    """Explain why this node has not granted a worker with these units."""
     if node.resources.fits(needs):
         return row("node", "ROOM", f"what it needs is free here, {_no_process(node)}")
-    text, following = _short_here(node, needs)
-    return row("node", "FULL", text, next=following)
+    text, next_steps = _short_here(node, needs)
+    return row("node", "FULL", text, next=next_steps)
 
 
 def _unplaced_group(node: Parts, group: bytes) -> tuple[str, list[list[bytes]]] | None:
-    """Explain what runs in a placement group that has no place yet; None where it has one."""
+    """Explain work whose placement group is not placed yet, or return None if it is."""
     rows = node.placement_groups.rows([group])
     if not rows:
-        return f"this node has not heard of its placement group {group.hex()} yet", []
+        return f"this node does not know its placement group {group.hex()} yet", []
     state, problem = rows[0]["state"], rows[0]["problem"]
     if state == "CREATED":
         return None
     name = f"its placement group {group.hex()} is {state}"
     if problem:
-        return f"{name}: no nodes can ever hold it, as the cluster is: {problem}", []
+        return f"{name}: no nodes can ever hold it in the current cluster: {problem}", []
     free = node.resources.available
     bundles = [each["resources"] for each in rows[0]["bundles"] if not each["node"]]
     short = {name for each in bundles for name, units in each.items() if units > free.get(name, 0)}
-    holders, following = _holders(node, sorted(short))
+    holders, next_steps = _holders(node, sorted(short))
     held = f"; here {' and '.join(sorted(short))} is {holders}" if holders else ""
-    whole = len(rows[0]["bundles"])
-    return f"{name}: there is no room yet for {len(bundles)} of {whole} bundles{held}", following
+    total = len(rows[0]["bundles"])
+    return f"{name}: there is no room yet for {len(bundles)} of {total} bundles{held}", next_steps
 
 
 def _short_here(node: Parts, needs: Mapping[str, int]) -> tuple[str, list[list[bytes]]]:
-    """Say what is not free at this node, and who holds it."""
+    """Describe the resources that this node lacks, and their holders."""
     free, total = node.resources.offered, node.resources.offered_total
-    asked = as_asked(needs)
+    requested = as_asked(needs)
     short = {name: units for name, units in needs.items() if units > free.get(name, 0)} or needs
     amounts = [
         f"{_amount(units)} {plain} of which {_amount(max(0, free.get(name, 0)))} of"
@@ -188,9 +188,11 @@ def _short_here(node: Parts, needs: Mapping[str, int]) -> tuple[str, list[list[b
         for name, units in short.items()
         for plain in as_asked({name: units})
     ]
-    holders, following = _holders(node, list(short))
-    told = " and ".join(amounts or [f"{_amount(units)} {name}" for name, units in asked.items()])
-    return "; ".join(filter(None, [f"it needs {told}", holders])), following
+    holders, next_steps = _holders(node, list(short))
+    described = " and ".join(
+        amounts or [f"{_amount(units)} {name}" for name, units in requested.items()]
+    )
+    return "; ".join(filter(None, [f"it needs {described}", holders])), next_steps
 
 
 def _amount(units: int) -> str:
@@ -200,10 +202,10 @@ def _amount(units: int) -> str:
 def _elsewhere(
     node: Parts, needs: Mapping[str, int], where: Where
 ) -> tuple[str, list[list[bytes]]]:
-    """Say of the other nodes which could have it; those without room can say who holds it."""
-    borrowing = node.scheduler.borrowing
+    """Describe the other nodes that could run the work. Full ones are explained next."""
+    spillback = node.scheduler.borrowing
     request = where.request(needs)
-    table = borrowing.table
+    table = spillback.table
     able = [
         each
         for each in table.candidates
@@ -215,10 +217,10 @@ def _elsewhere(
         return "no other node could run it", []
     free = [each.hex() for each in able if table.fits_now(each, needs)]
     if free:
-        return f"a worker was asked for at node {', '.join(free[:4])}, which has room", []
+        return f"a worker was requested from node {', '.join(free[:4])}, which has room", []
     more = f" and {len(able) - 1} more" if len(able) > 1 else ""
-    following = [[each, each, packb(dict(needs))] for each in able[:_NODES_FOLLOWED_MAX]]
-    return f"no room at node {able[0].hex()}{more}, which could run it", following
+    next_steps = [[each, each, packb(dict(needs))] for each in able[:_NODES_FOLLOWED_MAX]]
+    return f"no room at node {able[0].hex()}{more}, which could run it", next_steps
 
 
 def _no_process(node: Parts) -> str:
@@ -230,32 +232,37 @@ def _no_process(node: Parts) -> str:
         )
     starting = sum(scheduler.forking.values())
     if any(setup_s(dict(env)) for env in scheduler.forking):
-        return f"{starting} workers are being started; packages of a runtime_env come first"
+        return (
+            f"{starting} workers are being started; they first install the packages of a"
+            " runtime_env"
+        )
     if starting:
         return f"{starting} workers are being started"
     return "what it needs is free: it begins in a moment"
 
 
 def _holders(node: Parts, short: list[str]) -> tuple[str, list[list[bytes]]]:
-    """Say who holds what is short, and which of them wait themselves."""
+    """Describe the holders of these resources, and return them with the blocked ones first."""
     names: Counter[str] = Counter()
     blocked: list[list[bytes]] = []
     others: list[list[bytes]] = []
-    for identity, worker in node.scheduler.workers.items():
+    for worker_id, worker in node.scheduler.workers.items():
         grant = worker.grant
         if grant is None or not any(
             grant.amounts.get(name) and not (name == CPU and worker.blocked) for name in short
         ):
             continue
-        names[_holder_name(node, identity, worker)] += 1
-        (blocked if worker.blocked else others).append([node.process, identity, b""])
+        names[_holder_name(node, worker_id, worker)] += 1
+        (blocked if worker.blocked else others).append([node.process, worker_id, b""])
     if groups := reserving_groups(node, short):
         names["a placement group"] = groups
     if not names:
         return "", []
-    told = ", ".join(f"{name}" if n == 1 else f"{n} × {name}" for name, n in names.most_common(5))
-    more = f"; of these {len(blocked)} wait for others" if blocked else ""
-    return f"held by {told}{more}", [*blocked, *others][:_HOLDERS_FOLLOWED_MAX]
+    described = ", ".join(
+        f"{name}" if n == 1 else f"{n} × {name}" for name, n in names.most_common(5)
+    )
+    more = f"; {len(blocked)} of these are blocked" if blocked else ""
+    return f"held by {described}{more}", [*blocked, *others][:_HOLDERS_FOLLOWED_MAX]
 
 
 def reserving_groups(node: Parts, names: list[str]) -> int:
@@ -264,12 +271,12 @@ def reserving_groups(node: Parts, names: list[str]) -> int:
     return len({each.group for each in bundles if any(map(each.grant.amounts.get, names))})
 
 
-def _holder_name(node: Parts, identity: bytes, worker: WorkerState) -> str:
-    loan = node.scheduler.lending.lent.get(identity)
-    if loan is not None:
-        return f"a worker lent to node {loan.borrower.hex()}"
-    process = node.workers.by_process.get(identity)
+def _holder_name(node: Parts, worker_id: bytes, worker: WorkerState) -> str:
+    remote_lease = node.scheduler.lending.lent.get(worker_id)
+    if remote_lease is not None:
+        return f"a worker leased to node {remote_lease.borrower.hex()}"
+    process = node.workers.by_process.get(worker_id)
     name = process.label if process is not None and process.label else "a worker"
     if worker.state == LEASED:
-        return f"a caller's own worker ({name})"
+        return f"a leased worker ({name})"
     return f"actor {name}" if not worker.pooled else name

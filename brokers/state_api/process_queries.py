@@ -1,9 +1,8 @@
-"""Questions to the processes of this node: what runs there, what waits for what, what has run.
+"""Queries the drivers and workers of this node for their state and their latest events.
 
-What    ask() puts STATE_WANTED on lifelines, which a thread reads that never runs user code, and
-        ask_events() has the workers send their newest events; the answers are gathered until all
-        are there or their time is over.
-Never   waits: the loop goes on, settle() looks again in each of its wakes.
+A request goes over the control channel, whose reader thread never runs user code and inspects the
+other threads' frames. A busy process can therefore reply, and tasks pay nothing for being
+observable. The node collects the replies until all have arrived or the timeout expires.
 """
 
 from __future__ import annotations
@@ -27,22 +26,17 @@ from ..processes.sender import Post
 from .scatter_gather import Gathered, Gatherings
 
 Answers = Callable[[dict[bytes, Mapping[str, Any]], dict[bytes, str]], None]
-"""Called once with what each process said, and why others said nothing."""
+"""A callback that is called once, with the state of each process and the reasons for the
+missing."""
 _DIED = "it has died"
 
 
 class ProcessQuestions:
-    """The questions of one node to its own processes.
+    """The queries of one node to its own processes."""
 
-    Args:
-        processes: those of the node.
-        post: to them.
-        loop: of the node.
-    """
-
-    def __init__(self, processes: Processes, post: Post, loop: Loop) -> None:
+    def __init__(self, processes: Processes, sender: Post, loop: Loop) -> None:
         self._processes = processes
-        self._post = post
+        self._post = sender
         self._loop = loop
         self._gatherings = Gatherings(
             answer_s=PROCESS_STATE_S, timeout_s=PROCESS_STATE_S, open_max=4 * QUERIES_MAX
@@ -52,86 +46,90 @@ class ProcessQuestions:
     def __bool__(self) -> bool:
         return bool(self._gatherings)
 
-    def ask_all(self, answers: Answers) -> None:
-        """Ask every driver and worker what runs and waits there.
+    def ask_all(self, callback: Answers) -> None:
+        """Query every driver and worker. One that exits meanwhile is not reported as missing.
 
-        Nothing does in one that ends meanwhile: it is not missed.
-
-        Raises ClusterError where too many questions are open.
+        Raises:
+            ClusterError: too many queries are in progress.
         """
         processes = self._processes.by_id.values()
 
-        def answered(said: dict[bytes, Mapping[str, Any]], missing: dict[bytes, str]) -> None:
-            answers(said, {each: why for each, why in missing.items() if why != _DIED})
+        def on_states(states: dict[bytes, Mapping[str, Any]], missing: dict[bytes, str]) -> None:
+            callback(states, {each: reason for each, reason in missing.items() if reason != _DIED})
 
-        self.ask([each.identity for each in processes if each.role != "observer"], None, answered)
+        self.ask([each.identity for each in processes if each.role != "observer"], None, on_states)
 
-    def ask(self, processes: Iterable[bytes], about: bytes | None, answers: Answers) -> None:
-        """Ask some processes; ``about``: see zray/client/debug_state.py.
+    def ask(self, processes: Iterable[bytes], about: bytes | None, callback: Answers) -> None:
+        """Query some processes, optionally ``about`` one object (zray/client/debug_state.py).
 
-        Raises ClusterError where too many questions are open.
+        Raises:
+            ClusterError: too many queries are in progress.
         """
-        wanted = list(processes)
-        number = self._gatherings.begin(wanted, rows_max=len(wanted), now=self._loop.now)
-        self._answers[number] = answers
-        for identity in wanted:
-            process = self._processes.by_id.get(identity)
+        sources = list(processes)
+        number = self._gatherings.begin(sources, rows_max=len(sources), now=self._loop.now)
+        self._answers[number] = callback
+        for process_id in sources:
+            process = self._processes.by_id.get(process_id)
             if process is None or process.role == "observer":
-                self._gatherings.failed(number, identity, "it is not there (any more)")
+                self._gatherings.failed(number, process_id, "it does not exist (any more)")
             elif process.lifeline.outbound_bytes > LIFELINE_BACKLOG_BYTES_MAX:
-                self._gatherings.failed(number, identity, "it does not read what it is told")
+                self._gatherings.failed(number, process_id, "it is not reading its control channel")
             else:
-                self._post.tell(identity, messages.STATE_WANTED, number, about)
+                self._post.tell(process_id, messages.STATE_WANTED, number, about)
 
     def ask_events(self, then: Callable[[], None]) -> None:
-        """Call when the workers' newest events are here, or have not come in time.
+        """Ask the workers for their events, and call ``then`` on completion or timeout.
 
-        Raises ClusterError where too many questions are open.
+        Raises:
+            ClusterError: too many queries are in progress.
         """
         processes = self._processes.by_id.values()
         workers = [each.identity for each in processes if each.role == "worker"]
         number = self._gatherings.begin(
             workers, rows_max=len(workers), now=self._loop.now, answer_s=EVENTS_ANSWER_S
         )
-        self._answers[number] = lambda _said, _missing: then()
-        for identity in workers:
-            self._post.tell(identity, messages.EVENTS_WANTED, number)
+        self._answers[number] = lambda _states, _missing: then()
+        for process_id in workers:
+            self._post.tell(process_id, messages.EVENTS_WANTED, number)
 
     def sent_events(self, worker: Process, number: int) -> None:
-        """EVENTS: a worker has sent all it had when it was asked."""
+        """Record that a worker has sent the last EVENTS message for a request."""
         self._gatherings.took(number, worker.identity, [{}], more=False, now=self._loop.now)
 
     def answered(self, process: Process, number: int, state: dict[str, Any]) -> None:
-        """STATE: a process's answer.
+        """Handle STATE.
 
-        Raises RemoteProtocolError where it is malformed.
+        Raises:
+            RemoteProtocolError: the state is malformed.
         """
         error = state.get("error")
         if error is not None:
-            self._gatherings.failed(number, process.identity, f"it could not tell: {error}")
+            self._gatherings.failed(
+                number, process.identity, f"it could not report its state: {error}"
+            )
             return
         check_state(state)
         now = self._loop.now
         self._gatherings.took(number, process.identity, [state], more=False, now=now)
 
-    def process_left(self, identity: bytes) -> None:
-        """A process is gone."""
-        self._gatherings.source_lost(identity, _DIED)
+    def process_left(self, process_id: bytes) -> None:
+        """Stop waiting for a process that has exited."""
+        self._gatherings.source_lost(process_id, _DIED)
 
     def settle(self, now: float) -> None:
-        """Give the answers that need wait no longer."""
+        """Apply timeouts and complete the finished queries."""
         self._gatherings.tick(now)
         while self._gatherings.commands:
             commands, self._gatherings.commands = self._gatherings.commands, []
             for command in commands:
                 if isinstance(command, Gathered):
-                    said = {source: rows[0] for source, rows in command.rows.items()}
-                    self._answers.pop(command.number)(said, command.missing)
+                    states = {source: rows[0] for source, rows in command.rows.items()}
+                    self._answers.pop(command.number)(states, command.missing)
 
 
 def check_state(state: dict[str, Any]) -> None:
-    """Raise RemoteProtocolError unless what a process says has the shape that rows are made of."""
-    good = (
+    """Raise RemoteProtocolError if a process's state report is malformed."""
+    is_valid = (
         _rows(state.get("running", []), direct=bool, name=str)
         and _rows(state.get("queued", []), name=str)
         and _rows(state.get("held", []), name=str)
@@ -142,7 +140,7 @@ def check_state(state: dict[str, Any]) -> None:
         and _about(state.get("about", {}))
         and type(state.get("queued_count", 0)) is int
     )
-    if not good:
+    if not is_valid:
         raise RemoteProtocolError("STATE with malformed rows")
 
 
@@ -173,14 +171,14 @@ def _since(row: dict[str, Any]) -> bool:
     return since is None or isinstance(since, int | float)
 
 
-def _about(found: Any) -> bool:
+def _about(about: Any) -> bool:
     return (
-        isinstance(found, dict)
-        and _ids(found.get("waits_for", []))
-        and _since(found)
-        and all(type(found.get(name, "")) is str for name in ("state", "name", "how"))
-        and all(type(found.get(name, b"")) is bytes for name in ("worker", "actor"))
-        and all(type(found.get(name, 0)) is int for name in ("ahead", "first"))
+        isinstance(about, dict)
+        and _ids(about.get("waits_for", []))
+        and _since(about)
+        and all(type(about.get(name, "")) is str for name in ("state", "name", "how"))
+        and all(type(about.get(name, b"")) is bytes for name in ("worker", "actor"))
+        and all(type(about.get(name, 0)) is int for name in ("ahead", "first"))
     )
 
 

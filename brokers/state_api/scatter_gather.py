@@ -1,9 +1,7 @@
-"""Questions put to many at once: whose rows are here, who is waited for, who said nothing in time.
+"""Scatter-gather: collects the paged replies of many nodes or processes to one query.
 
-What    A question goes to sources, which are nodes or processes. Each answers with pages of rows,
-        one at a time, as they are asked for. It is over when all have answered, have failed or
-        have let their time go by; those are named with the reason, and nobody waits for them.
-Never   sends, reads a clock, or keeps more rows than the question asked for.
+A query is complete when every source has replied, failed or timed out. The result names each
+missing source with the reason, and never has more rows than the query allowed.
 """
 
 from __future__ import annotations
@@ -15,32 +13,29 @@ from typing import Any
 from zray.errors import ClusterError
 from zray.protocol.state_schema import StateClass
 
-# Rows of several nodes that tell of the same thing, made into one.
-#
-# What    added_up() sums what is to be summed, by the columns that the class names; the rest is
-# that         of the latest row.
-# Never   asks a node.
-
 Row = dict[str, Any]
 
 
-def added_up(of: StateClass, rows: Iterable[Row]) -> list[Row]:
-    """Return a row for each thing, in the order of the class: the most, or the newest, first."""
-    found: dict[tuple[Any, ...], Row] = {}
+def added_up(table: StateClass, rows: Iterable[Row]) -> list[Row]:
+    """Merge the rows that agree in the table's merge_by columns; largest or newest first.
+
+    The summed columns are added up, and the others come from the latest row.
+    """
+    merged: dict[tuple[Any, ...], Row] = {}
     for row in rows:
-        alike = tuple(row[name] for name in of.alike_by)
-        known = found.get(alike)
-        found[alike] = row if known is None else _together(of, known, row)
-    order = "last_time_ms" if "last_time_ms" in of.columns else of.added[0]
-    return sorted(found.values(), key=lambda row: row[order], reverse=True)
+        key = tuple(row[name] for name in table.alike_by)
+        known = merged.get(key)
+        merged[key] = row if known is None else _together(table, known, row)
+    order = "last_time_ms" if "last_time_ms" in table.columns else table.added[0]
+    return sorted(merged.values(), key=lambda row: row[order], reverse=True)
 
 
-def _together(of: StateClass, one: Row, other: Row) -> Row:
-    latest = other if other.get("last_time_ms", 0) > one.get("last_time_ms", 0) else one
-    made = {**latest, **{name: one[name] + other[name] for name in of.added}}
-    if "first_time_ms" in made:
-        made["first_time_ms"] = min(one["first_time_ms"], other["first_time_ms"])
-    return made
+def _together(table: StateClass, first: Row, second: Row) -> Row:
+    latest = second if second.get("last_time_ms", 0) > first.get("last_time_ms", 0) else first
+    merged = {**latest, **{name: first[name] + second[name] for name in table.added}}
+    if "first_time_ms" in merged:
+        merged["first_time_ms"] = min(first["first_time_ms"], second["first_time_ms"])
+    return merged
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,13 +48,13 @@ class NextPage:
 
 @dataclass(slots=True)
 class Gathered:
-    """What came of a question.
+    """The result of a query.
 
     Args:
-        number: of the question.
-        rows: by the source that gave them, in the order it gave them.
-        missing: sources that gave nothing or not all, and why.
-        is_truncated: there are more rows than were asked for.
+        number: the number of the query.
+        rows: the rows of each source, in the order received.
+        missing: the sources whose reply is absent or incomplete, with the reasons.
+        is_truncated: whether there were more rows than the limit.
     """
 
     number: int
@@ -72,7 +67,7 @@ Command = NextPage | Gathered
 
 
 class _Question:
-    """One that is open."""
+    """A query in progress."""
 
     __slots__ = ("awaited", "gathered", "rows_left", "until")
 
@@ -81,16 +76,16 @@ class _Question:
         self.rows_left = rows_max
         self.until = until
         self.awaited: dict[bytes, float] = {}
-        """Sources that owe a page, and when the time for it is over."""
+        """The deadline of each source that still owes a page."""
 
 
 class Gatherings:
-    """All open questions of one node.
+    """The queries that one node has in progress.
 
     Args:
-        answer_s: how long one page of a source is waited for.
-        timeout_s: how long a question may take, however many pages there are.
-        open_max: questions at a time.
+        reply_s: the timeout for one page from one source.
+        timeout_s: the timeout for a whole query.
+        open_max: the maximum number of concurrent queries.
     """
 
     def __init__(self, *, answer_s: float, timeout_s: float, open_max: int) -> None:
@@ -107,80 +102,78 @@ class Gatherings:
     def begin(
         self, sources: Iterable[bytes], *, rows_max: int, now: float, answer_s: float | None = None
     ) -> int:
-        """Open a question to these sources, which are about to be asked; returns its number.
+        """Start a query that the caller is about to send to these sources; return its number.
 
         Args:
-            sources: whom it is put to.
-            rows_max: how many rows are kept of all.
-            now: seconds.
-            answer_s: how long the first page is waited for; None: as long as any.
+            rows_max: the limit on the rows of all sources together.
+            reply_s: the timeout for the first page, if it differs from the default.
 
         Raises:
-            ClusterError: too many are open.
+            ClusterError: too many queries are in progress.
         """
         if len(self._open) >= self.open_max:
             raise ClusterError(
-                f"{len(self._open)} questions about the cluster are open at this node: ask again"
-                " in a moment"
+                f"{len(self._open)} queries about the cluster are in progress at this node:"
+                " ask again in a moment"
             )
         self._last += 1
-        question = _Question(self._last, rows_max, now + self.timeout_s)
+        query = _Question(self._last, rows_max, now + self.timeout_s)
         first_s = self.answer_s if answer_s is None else answer_s
-        until = min(now + first_s, question.until)
-        question.awaited = dict.fromkeys(sources, until)
-        self._open[self._last] = question
-        self._settle(question)
+        until = min(now + first_s, query.until)
+        query.awaited = dict.fromkeys(sources, until)
+        self._open[self._last] = query
+        self._settle(query)
         return self._last
 
     def took(self, number: int, source: bytes, rows: list[Any], *, more: bool, now: float) -> None:
-        """A page has come. One that nobody waits for (any more) changes nothing."""
-        question = self._open.get(number)
-        if question is None or source not in question.awaited:
+        """Add a page from a source. A late or unexpected page is ignored."""
+        query = self._open.get(number)
+        if query is None or source not in query.awaited:
             return
-        gathered = question.gathered
-        kept = rows[: question.rows_left]
-        question.rows_left -= len(kept)
-        gathered.rows.setdefault(source, []).extend(kept)
-        if len(kept) < len(rows) or (more and not question.rows_left):
-            gathered.is_truncated = True
-        if more and question.rows_left:
-            question.awaited[source] = min(now + self.answer_s, question.until)
+        result = query.gathered
+        accepted = rows[: query.rows_left]
+        query.rows_left -= len(accepted)
+        result.rows.setdefault(source, []).extend(accepted)
+        if len(accepted) < len(rows) or (more and not query.rows_left):
+            result.is_truncated = True
+        if more and query.rows_left:
+            query.awaited[source] = min(now + self.answer_s, query.until)
             self.commands.append(NextPage(number, source))
         else:
-            del question.awaited[source]
-            self._settle(question)
+            del query.awaited[source]
+            self._settle(query)
 
     def failed(self, number: int, source: bytes, reason: str) -> None:
-        """A source can't answer this question."""
-        question = self._open.get(number)
-        if question is not None and question.awaited.pop(source, None) is not None:
-            question.gathered.missing[source] = reason
-            self._settle(question)
+        """Record that a source cannot answer a query."""
+        query = self._open.get(number)
+        if query is not None and query.awaited.pop(source, None) is not None:
+            query.gathered.missing[source] = reason
+            self._settle(query)
 
     def source_lost(self, source: bytes, reason: str) -> None:
-        """A source is gone: no question waits for it."""
+        """Fail a lost source in all queries."""
         for number in list(self._open):
             self.failed(number, source, reason)
 
     def tick(self, now: float) -> None:
-        """Wait no longer for those whose time is over."""
-        for number, question in list(self._open.items()):
-            for source, until in list(question.awaited.items()):
+        """Fail the sources that have timed out."""
+        for number, query in list(self._open.items()):
+            for source, until in list(query.awaited.items()):
                 if now >= until:
                     waited = min(self.answer_s, self.timeout_s)
                     self.failed(number, source, f"it has not answered within {waited:g} s")
 
-    def _settle(self, question: _Question) -> None:
-        if not question.awaited:
-            del self._open[question.gathered.number]
-            self.commands.append(question.gathered)
+    def _settle(self, query: _Question) -> None:
+        if not query.awaited:
+            del self._open[query.gathered.number]
+            self.commands.append(query.gathered)
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is violated."""
         assert len(self._open) <= self.open_max
-        for number, question in self._open.items():
-            assert question.gathered.number == number
-            assert question.awaited, "a question that waits for nobody is open"
-            assert question.rows_left >= 0
-            assert not question.awaited.keys() & question.gathered.missing.keys()
-            assert all(until <= question.until for until in question.awaited.values())
+        for number, query in self._open.items():
+            assert query.gathered.number == number
+            assert query.awaited, "an open query waits for no source"
+            assert query.rows_left >= 0
+            assert not query.awaited.keys() & query.gathered.missing.keys()
+            assert all(until <= query.until for until in query.awaited.values())

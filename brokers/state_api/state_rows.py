@@ -1,9 +1,7 @@
-"""The rows of the state API that one node has: tasks, actors, objects, nodes, jobs, workers.
+"""Builds one node's rows for each table of the state API.
 
-What    select() gives the rows that a question asks for, count() how many there are of each kind.
-        A block is a row that stands for tasks with consecutive numbers: a million queued tasks
-        are some thousand blocks, and only those asked for become rows.
-Never   changes anything, or looks at more rows than the limit asks for and its filters need.
+A table is produced lazily as blocks. A block of tasks stands for consecutive task numbers, so a
+million queued tasks are a few thousand blocks, and only the requested ones become rows.
 """
 
 from __future__ import annotations
@@ -54,94 +52,92 @@ _RECORD_STATES = {
 
 
 _TOGETHER = 64
-"""Rows that are looked at in one step."""
+"""The number of rows that are processed in one step."""
 
 
-def select(node: Parts, wanted: Wanted, said: Said) -> Steps[list[dict[str, Any]]]:
-    """Return this node's rows of a class; one more than the limit where there are more.
+def select(node: Parts, query: Wanted, states: Said) -> Steps[list[dict[str, Any]]]:
+    """Return this node's rows for a query, with one row beyond the limit if there are more.
 
     Args:
-        node: whose.
-        wanted: class, filters, limit and detail.
-        said: what the node's processes say of themselves, by process.
+        states: the state that each of the node's processes has reported.
     """
-    key = wanted.of.key
-    found: list[dict[str, Any]] = []
+    key = query.of.key
+    rows: list[dict[str, Any]] = []
     seen: set[str] = set()
-    for at, block in enumerate(_BLOCKS[wanted.of.name](node, wanted, said)):
+    for at, block in enumerate(_BLOCKS[query.of.name](node, query, states)):
         if block is None or at % _TOGETHER == _TOGETHER - 1:
             yield
-        if block is None or not wanted.admits(block.row, without=key if block.client else ""):
+        if block is None or not query.admits(block.row, without=key if block.client else ""):
             continue
-        for number, row in enumerate(_rows_of(block, wanted)):
+        for number, row in enumerate(_rows_of(block, query)):
             if number % _TOGETHER == _TOGETHER - 1:
                 yield
-            identity = row[key] if key else ""
-            if identity in seen:
-                continue  # A retry, or what a worker and its node both tell of.
+            row_key = row[key] if key else ""
+            if row_key in seen:
+                continue  # A retry, or a task that both a worker and its node report.
             if key:
-                seen.add(identity)
-            found.append(wanted.shown(row))
-            if len(found) > wanted.limit:
-                return found
-    return found
+                seen.add(row_key)
+            rows.append(query.shown(row))
+            if len(rows) > query.limit:
+                return rows
+    return rows
 
 
-def _rows_of(block: Block, wanted: Wanted) -> Iterator[dict[str, Any]]:
+def _rows_of(block: Block, query: Wanted) -> Iterator[dict[str, Any]]:
     if not block.client:
         yield block.row
         return
-    key = wanted.of.key
+    key = query.of.key
     numbers: range | list[int] = range(block.number, block.number + block.count)
-    one = wanted.value_of(key)
-    if one is not None:
-        numbers = [number for number in _number_in(one, block) if number in numbers]
+    required_id = query.value_of(key)
+    if required_id is not None:
+        numbers = [number for number in _number_in(required_id, block) if number in numbers]
     for number in numbers:
         if number in block.without:
             continue
         row = {**block.row, key: object_id(block.client, number).hex()}
-        if not wanted.has_filter(key) or wanted.admits(row):
+        if not query.has_filter(key) or query.admits(row):
             yield row
 
 
 def _number_in(text: Any, block: Block) -> list[int]:
-    """Return the number that an id names, where it is of the block's owner."""
+    """Return the number in an id as a list, which is empty unless the block's client owns it."""
     try:
-        identity = bytes.fromhex(str(text))
+        task_id = bytes.fromhex(str(text))
     except ValueError:
         return []
-    if len(identity) != OBJECT_ID_BYTES or owner_of(identity) != block.client:
+    if len(task_id) != OBJECT_ID_BYTES or owner_of(task_id) != block.client:
         return []
-    return [number_of(identity)]
+    return [number_of(task_id)]
 
 
-def count(node: Parts, wanted: Wanted, said: Said) -> Steps[list[list[Any]]]:
-    """Return [values of the columns that a summary counts by, how many, since when, id] of each.
+def count(node: Parts, query: Wanted, states: Said) -> Steps[list[list[Any]]]:
+    """Return [values of the grouping columns, count, since, id] for each group of a summary.
 
-    The last two are those of the task that has run or waited for longest, as far as is known.
+    The last two describe the group's longest-running or longest-waiting task, if that is known.
     """
-    found: dict[tuple[str, ...], list[Any]] = {}
-    columns = wanted.of.counted_by
-    wanted.is_count = True
-    for at, block in enumerate(_BLOCKS[wanted.of.name](node, wanted, said)):
+    groups: dict[tuple[str, ...], list[Any]] = {}
+    columns = query.of.counted_by
+    query.is_count = True
+    for at, block in enumerate(_BLOCKS[query.of.name](node, query, states)):
         if block is None or at % _TOGETHER == _TOGETHER - 1:
             yield
-        if block is not None and wanted.admits(block.row):
-            many = block.count - len(block.without) if block.client else block.row.get("count", 1)
-            if many:
+        if block is not None and query.admits(block.row):
+            size = block.count - len(block.without) if block.client else block.row.get("count", 1)
+            if size:
                 group = tuple(str(block.row[column]) for column in columns)
-                _key, total, oldest_ms, oldest_id = found.get(group) or (None, 0, None, "")
+                _key, total, oldest_ms, oldest_id = groups.get(group) or (None, 0, None, "")
                 since = block.row.get("since_ms")
                 if not oldest_id or (
                     since is not None and (oldest_ms is None or since < oldest_ms)
                 ):
                     oldest_ms, oldest_id = since, _id_of(block)
-                found[group] = [list(group), total + many, oldest_ms, oldest_id]
-    return list(found.values())
+                groups[group] = [list(group), total + size, oldest_ms, oldest_id]
+    return list(groups.values())
 
 
 def _id_of(block: Block) -> str:
-    """Return the id of a task, the first of those that a block stands for."""
+    """Return the id of the first task of a block."""
     if block.client:
         return object_id(block.client, block.number).hex()
     return str(block.row.get("task_id", ""))
@@ -150,10 +146,10 @@ def _id_of(block: Block) -> str:
 # -- actors ----------------------------------------------------------------------------------------
 
 
-def _actors(node: Parts, wanted: Wanted, _said: Said) -> Iterator[Block]:
+def _actors(node: Parts, query: Wanted, _states: Said) -> Iterator[Block]:
     for actor in list(node.dispatcher.actors.values()):
         yield Block(_actor_row(node, actor))
-    if not wanted.asks_for("state", "DEAD"):
+    if not query.asks_for("state", "DEAD"):
         return
     for record in node.catalog.actors():
         if record.state == "dead":
@@ -165,29 +161,29 @@ def _actors(node: Parts, wanted: Wanted, _said: Said) -> Iterator[Block]:
 def _actor_row(node: Parts, actor: Actor) -> dict[str, Any]:
     worker = actor.worker
     process = None if worker is None else node.post.process_of(worker)
-    details = actor.details
-    waits = actor.arguments is None
+    spec = actor.details
+    lacks_arguments = actor.arguments is None
     return {
         "actor_id": actor.actor.hex(),
-        "class_name": details["class"],
-        "state": "DEPENDENCIES_UNREADY" if waits else _ACTOR_STATES[actor.reported_state],
-        "name": details["name"] or "",
-        "ray_namespace": details["namespace"] or "",
-        "job_id": details["env"].get(JOB_VARIABLE, ""),
+        "class_name": spec["class"],
+        "state": "DEPENDENCIES_UNREADY" if lacks_arguments else _ACTOR_STATES[actor.reported_state],
+        "name": spec["name"] or "",
+        "ray_namespace": spec["namespace"] or "",
+        "job_id": spec["env"].get(JOB_VARIABLE, ""),
         "node_id": "" if worker is None else node_of(worker).hex(),
         "pid": 0 if process is None else process.pid,
         "home_id": node.process.hex(),
         "worker_id": "" if worker is None else worker.hex(),
-        "is_detached": details["detached"],
+        "is_detached": spec["detached"],
         "is_served": actor.is_served,
         "num_restarts": actor.incarnation,
         "death_cause": "",
-        "required_resources": amounts(details["placement"]),
+        "required_resources": amounts(spec["placement"]),
     }
 
 
 def record_row(record: ActorRecord, *, is_served: bool | None = None) -> dict[str, Any]:
-    """Return the row of an actor that only a record tells of, which does not say who served it."""
+    """Return an actor's row from its stored record, which does not say whether it was served."""
     return {
         "actor_id": record.actor_id.hex(),
         "class_name": record.class_name,
@@ -210,41 +206,41 @@ def record_row(record: ActorRecord, *, is_served: bool | None = None) -> dict[st
 # -- objects ---------------------------------------------------------------------------------------
 
 
-def _objects(node: Parts, wanted: Wanted, _said: Said) -> Iterator[Block | None]:
-    if wanted.largest:
-        yield from _largest_objects(node, wanted)
+def _objects(node: Parts, query: Wanted, _states: Said) -> Iterator[Block | None]:
+    if query.largest:
+        yield from _largest_objects(node, query)
         return
     entries = node.objects.entries
     for part in in_steps(list(entries)):
-        found = [(each, entries[each]) for each in part if each in entries]
-        for identity, entry in found:
+        present = [(each, entries[each]) for each in part if each in entries]
+        for entry_id, entry in present:
             if not entry.is_actor:
-                yield Block(object_row(node, identity, entry))
+                yield Block(object_row(node, entry_id, entry))
 
 
-def _largest_objects(node: Parts, wanted: Wanted) -> Iterator[Block | None]:
-    """Yield the largest objects alone, of those that the filters admit: the largest first."""
+def _largest_objects(node: Parts, query: Wanted) -> Iterator[Block | None]:
+    """Yield the largest objects that match the filters, largest first."""
     entries = node.objects.entries
     largest: list[tuple[int, ObjectId]] = []
 
-    def is_wanted(identity: ObjectId) -> bool:
-        entry = entries.get(identity)
+    def is_selected(entry_id: ObjectId) -> bool:
+        entry = entries.get(entry_id)
         if entry is None or entry.is_actor:
             return False
-        return not wanted.filters or wanted.admits(object_row(node, identity, entry))
+        return not query.filters or query.admits(object_row(node, entry_id, entry))
 
-    for part in in_steps(list(entries), _TOGETHER if wanted.filters else 1000):
-        sizes = [(entries[each].nbytes, each) for each in part if is_wanted(each)]
-        largest = nlargest(wanted.limit + 1, [*largest, *sizes])
+    for part in in_steps(list(entries), _TOGETHER if query.filters else 1000):
+        sizes = [(entries[each].nbytes, each) for each in part if is_selected(each)]
+        largest = nlargest(query.limit + 1, [*largest, *sizes])
         yield None
-    for _nbytes, identity in largest:
-        entry = entries.get(identity)
+    for _nbytes, entry_id in largest:
+        entry = entries.get(entry_id)
         if entry is not None and not entry.is_actor:
-            yield Block(object_row(node, identity, entry))
+            yield Block(object_row(node, entry_id, entry))
 
 
-def object_row(node: Parts, identity: ObjectId, entry: Entry) -> dict[str, Any]:
-    """Return the row of an object, or of the handles of an actor."""
+def object_row(node: Parts, object_id: ObjectId, entry: Entry) -> dict[str, Any]:
+    """Return the row for an entry of the object directory."""
     state = (
         "IN_MEMORY"
         if entry.offset >= 0
@@ -257,11 +253,11 @@ def object_row(node: Parts, identity: ObjectId, entry: Entry) -> dict[str, Any]:
         else "PENDING"
     )
     return {
-        "object_id": identity.hex(),
+        "object_id": object_id.hex(),
         "size_bytes": entry.nbytes,
         "state": state,
         "node_id": node.process.hex(),
-        "owner_id": owner_of(identity).hex(),
+        "owner_id": owner_of(object_id).hex(),
         "holders": {holder.hex(): units for holder, units in entry.holders.items()},
         "pinned_by": [process.hex() for process in entry.pinned],
         "places": [place.hex() for place in entry.places],
@@ -271,15 +267,15 @@ def object_row(node: Parts, identity: ObjectId, entry: Entry) -> dict[str, Any]:
 # -- nodes, jobs, workers --------------------------------------------------------------------------
 
 
-def _nodes(node: Parts, _wanted: Wanted, _said: Said) -> Iterator[Block]:
+def _nodes(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
     yield Block(own_node_row(node))
 
 
 def own_node_row(node: Parts) -> dict[str, Any]:
     """Return this node's row."""
     load = node.scheduler.borrowing.report(node.loop.now)
-    others = node.others
-    address = "" if others is None else others.inbox.address
+    cluster = node.others
+    address = "" if cluster is None else cluster.inbox.address
     return node_row(
         node.process,
         address,
@@ -288,24 +284,24 @@ def own_node_row(node: Parts) -> dict[str, Any]:
         state_message="" if load.state == ALIVE else "it takes no new work",
         node_ip=host_of(address),
         node_name=os.uname().nodename,
-        is_head_node=_is_head(others),
+        is_head_node=_is_head(cluster),
         directory=node.directory,
         pid=os.getpid(),
         start_time_ms=int(node.started_at * 1000),
         **usage.of_machine(),
-        bulk_address="" if others is None else others.objects_elsewhere.address,
+        bulk_address="" if cluster is None else cluster.objects_elsewhere.address,
         versions=installed(),
     )
 
 
-def _is_head(others: Others | None) -> bool:
-    """Whether the GCS leads beside this node, or it is alone."""
-    gcs = None if others is None else others.gcs()
-    return others is None or (gcs is not None and gcs.whereabouts.is_here)
+def _is_head(cluster: Others | None) -> bool:
+    """Return whether this node has the GCS leader or is not in a cluster."""
+    gcs = None if cluster is None else cluster.gcs()
+    return cluster is None or (gcs is not None and gcs.whereabouts.is_here)
 
 
 def silent_node_row(node: Parts, silent: NodeId, reason: str) -> dict[str, Any]:
-    """Return the row of a node that says nothing, from what is known here."""
+    """Return the row of a node that did not reply, from this node's knowledge of it."""
     member = None if node.others is None else node.others.members.get(silent)
     address = "" if member is None else member.address
     return node_row(
@@ -320,8 +316,8 @@ def silent_node_row(node: Parts, silent: NodeId, reason: str) -> dict[str, Any]:
     )
 
 
-def node_row(node: NodeId, address: str, load: NodeLoad | None, **more: Any) -> dict[str, Any]:
-    """Return the row of a node: ``more`` has what is known of it besides its load."""
+def node_row(node: NodeId, address: str, load: NodeLoad | None, **columns: Any) -> dict[str, Any]:
+    """Return a node's row from its load report and any further ``columns``."""
     return {
         "node_id": node.hex(),
         "is_head_node": False,
@@ -337,21 +333,21 @@ def node_row(node: NodeId, address: str, load: NodeLoad | None, **more: Any) -> 
         **usage.UNKNOWN,
         "bulk_address": "",
         "versions": {},
-        **more,
+        **columns,
     }
 
 
 def host_of(address: str) -> str:
-    """Return the host of "tcp://HOST:PORT"; this machine where there is no address."""
+    """Return the host of "tcp://HOST:PORT", or the loopback address if there is none."""
     return address.removeprefix("tcp://").rpartition(":")[0].strip("[]") or "127.0.0.1"
 
 
 def amounts(units: Mapping[str, int]) -> dict[str, float]:
-    """Return resources as people count them, without what groups have reserved of them."""
+    """Convert units to amounts, omitting the internal resources of placement groups."""
     return {name: each / RESOURCE_UNITS for name, each in outside_groups(units).items()}
 
 
-def _jobs(node: Parts, _wanted: Wanted, _said: Said) -> Iterator[Block]:
+def _jobs(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
     for job in node.catalog.jobs():
         yield Block(job_row(job))
 
@@ -371,28 +367,28 @@ def job_row(job: Any) -> dict[str, Any]:
     }
 
 
-def _workers(node: Parts, _wanted: Wanted, _said: Said) -> Iterator[Block]:
-    loans = node.scheduler.lending.lent
-    for identity, worker in list(node.scheduler.workers.items()):
+def _workers(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
+    grants = node.scheduler.lending.lent
+    for worker_id, worker in list(node.scheduler.workers.items()):
         if worker.lender is not None:
             continue
-        process = node.workers.by_process.get(identity)
+        process = node.workers.by_process.get(worker_id)
         yield Block(
             {
-                "worker_id": identity.hex(),
+                "worker_id": worker_id.hex(),
                 "pid": process.pid if process else 0,
                 "state": "BLOCKED" if worker.blocked else worker.state,
                 "runs": process.label if process else "",
                 "node_id": node.process.hex(),
                 "job_id": job_of(worker.env),
                 "outstanding_tasks": sum(work.high - work.low for work in worker.outstanding),
-                "lent_to": loans[identity].borrower.hex() if identity in loans else "",
+                "lent_to": grants[worker_id].borrower.hex() if worker_id in grants else "",
                 **usage.of_process(process.pid if process else 0),
             }
         )
 
 
-def _functions(node: Parts, _wanted: Wanted, _said: Said) -> Iterator[Block]:
+def _functions(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
     for (name, is_method), sums in list(node.catalog.sums.by_name.items()):
         yield Block(
             {
@@ -405,7 +401,7 @@ def _functions(node: Parts, _wanted: Wanted, _said: Said) -> Iterator[Block]:
         )
 
 
-def _errors(node: Parts, _wanted: Wanted, _said: Said) -> Iterator[Block]:
+def _errors(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
     for each in reversed(list(node.catalog.failures.by_kind.values())):
         yield Block(
             {
@@ -425,7 +421,7 @@ def _errors(node: Parts, _wanted: Wanted, _said: Said) -> Iterator[Block]:
         )
 
 
-def _groups(node: Parts, _wanted: Wanted, _said: Said) -> Iterator[Block]:
+def _groups(node: Parts, _query: Wanted, _states: Said) -> Iterator[Block]:
     for group in node.placement_groups.rows():
         yield Block(
             {

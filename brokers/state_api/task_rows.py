@@ -1,8 +1,7 @@
-"""The tasks that one node knows of, as blocks of rows; and its events.
+"""Builds one node's rows for the tables of tasks and events.
 
-What    What waits in its queues and at workers, what its processes say of themselves (arguments
-        that are not there, leased tasks, calls of actors), and what has ended, from its events.
-Never   makes a row for each of many tasks that are alike: a block stands for them.
+Tasks come from three sources: the scheduler's queues and workers, the reports of processes
+(unresolved arguments, leased tasks and actor calls), and the events of finished tasks.
 """
 
 from __future__ import annotations
@@ -24,26 +23,26 @@ from .incremental import Steps
 from .interfaces import Parts
 
 EVENTS_SCANNED_MAX = 20_000
-"""Events that a question about tasks looks at: more would hold up the node."""
+"""The number of events that a query for tasks scans. More would stall the node."""
 
 Said = Mapping[bytes, Mapping[str, Any]]
-"""What processes say of themselves (zray/client/debug_state.py), by process."""
+"""The state that each process has reported (zray/client/debug_state.py)."""
 
 _NO_NUMBERS: frozenset[int] = frozenset()
 _SUMMED = ("name", "func_or_class_name", "type", "state")
-"""Columns that the sums of functions have."""
+"""The columns that the per-function statistics can supply."""
 
 
 @define
 class Block:
-    """A row, or one for each of the tasks ``number`` to ``number + count`` of ``client``.
+    """One row, or one row for each of ``count`` consecutive tasks of a client.
 
     Args:
-        row: its columns, without the id where it stands for many.
-        client: whose tasks they are; b"" where the row is whole.
-        number: of the first.
-        count: how many, those of ``without`` counted.
-        without: numbers that have a row of their own.
+        row: the columns, without the id if the block stands for many tasks.
+        client: the submitter of the tasks, or b"" if the row is complete.
+        number: the number of the first task.
+        count: the number of tasks, including those in ``without``.
+        without: the task numbers that have a row of their own.
     """
 
     row: dict[str, Any]
@@ -53,14 +52,12 @@ class Block:
     without: frozenset[int] = _NO_NUMBERS
 
 
-def blocks(node: Parts, wanted: Wanted, said: Said) -> Iterator[Block | None]:
-    """Yield what waits and runs, then what has ended, the newest first; None is a pause."""
-    yield from _scheduled(node, said)
-    yield from _said(node, said)
-    if wanted.asks_for("state", "FINISHED") or wanted.asks_for("state", "FAILED"):
-        if wanted.is_count and all(
-            column in _SUMMED for column, _operator, _value in wanted.filters
-        ):
+def blocks(node: Parts, query: Wanted, states: Said) -> Iterator[Block | None]:
+    """Yield the pending and running tasks, then the finished ones. None is a pause point."""
+    yield from _scheduled(node, states)
+    yield from _said(node, states)
+    if query.asks_for("state", "FINISHED") or query.asks_for("state", "FAILED"):
+        if query.is_count and all(column in _SUMMED for column, _operator, _value in query.filters):
             yield from _sums(node)
         else:
             yield from _ended(node)
@@ -88,33 +85,37 @@ def _row(name: str, state: str, kind: str, client: bytes, **more: Any) -> dict[s
     }
 
 
-# -- the scheduler's -------------------------------------------------------------------------------
+# -- tasks that the scheduler has ----------------------------------------------------------------
 
 
-def _scheduled(node: Parts, said: Said) -> Iterator[Block | None]:
+def _scheduled(node: Parts, states: Said) -> Iterator[Block | None]:
     scheduler = node.scheduler
-    for identity, worker in list(scheduler.workers.items()):
-        process = node.post.process_of(identity)
-        place = {
-            "node_id": node_of(identity).hex(),
-            "worker_id": identity.hex(),
+    for process_id, worker in list(scheduler.workers.items()):
+        process = node.post.process_of(process_id)
+        location = {
+            "node_id": node_of(process_id).hex(),
+            "worker_id": process_id.hex(),
             "worker_pid": 0 if process is None else process.pid,
         }
         for position, work in enumerate(list(worker.outstanding)):
             low = work.low
-            waits = {**place, "since_ms": _waits_since(node, work)}
+            waiting = {**location, "since_ms": _waits_since(node, work)}
             if position == 0:
-                # A worker of another node says what it runs there.
+                # A remote worker reports to its own node, so estimate the start time here.
                 reported = {"since_s": node.loop.now - worker.reported if worker.reported else None}
-                runs = {**place, **_since(reported), **_began(said.get(identity, {}), work)}
-                yield from _of_range(work, low, low + 1, "RUNNING", runs)
+                running = {
+                    **location,
+                    **_since(reported),
+                    **_began(states.get(process_id, {}), work),
+                }
+                yield from _of_range(work, low, low + 1, "RUNNING", running)
                 low += 1
             if low < work.high:
-                yield from _of_range(work, low, work.high, "SUBMITTED_TO_WORKER", waits)
-    here = {"node_id": node.process.hex()}
+                yield from _of_range(work, low, work.high, "SUBMITTED_TO_WORKER", waiting)
+    local_columns = {"node_id": node.process.hex()}
     for work in list(scheduler.queues.all_ranges()):
-        waits = {**here, "since_ms": _waits_since(node, work)}
-        yield from _of_range(work, work.low, work.high, "PENDING_NODE_ASSIGNMENT", waits)
+        waiting = {**local_columns, "since_ms": _waits_since(node, work)}
+        yield from _of_range(work, work.low, work.high, "PENDING_NODE_ASSIGNMENT", waiting)
 
 
 def _waits_since(node: Parts, work: Range) -> int | None:
@@ -122,7 +123,7 @@ def _waits_since(node: Parts, work: Range) -> int | None:
 
 
 def _began(state: Mapping[str, Any], work: Range) -> dict[str, Any]:
-    """Return when a worker has begun what it runs of a range, as far as it has said so."""
+    """Return the start time of the range's running task, if the worker has reported it."""
     for run in state.get("running", ()):
         number = number_of(run["task"]) - work.first
         if owner_of(run["task"]) == work.task_class.client and work.low <= number < work.high:
@@ -130,60 +131,66 @@ def _began(state: Mapping[str, Any], work: Range) -> dict[str, Any]:
     return {}
 
 
-def _waiting_since(said: Mapping[str, Any]) -> dict[str, Any]:
-    since_s = said.get("since_s")
+def _waiting_since(run: Mapping[str, Any]) -> dict[str, Any]:
+    since_s = run.get("since_s")
     return {} if since_s is None else {"since_ms": _ago(since_s)}
 
 
 def _since(run: Mapping[str, Any]) -> dict[str, Any]:
     if run.get("since_s") is None:
         return {}
-    began = _ago(run["since_s"])
-    return {"since_ms": began, "start_time_ms": began}
+    started_ms = _ago(run["since_s"])
+    return {"since_ms": started_ms, "start_time_ms": started_ms}
 
 
 def _ago(seconds: float) -> int:
-    """Return when that was, in ms since 1970."""
+    """Return the time that many seconds ago, in ms since 1970."""
     return int((time.time() - seconds) * 1000)
 
 
 def _of_range(
-    work: Range, low: int, high: int, state: str, place: dict[str, Any]
+    work: Range, low: int, high: int, state: str, columns: dict[str, Any]
 ) -> Iterator[Block]:
     client = work.task_class.client
     needs = {name: units / RESOURCE_UNITS for name, units in as_asked(work.shape.amounts).items()}
     job = job_of(work.shape.env)
     for name, items in work.by_name(range(low, high)):
         row = _row(
-            name, state, "NORMAL_TASK", client, job_id=job, required_resources=needs, **place
+            name, state, "NORMAL_TASK", client, job_id=job, required_resources=needs, **columns
         )
         yield Block(row, client, work.first + items[0], len(items))
 
 
-# -- what processes say ----------------------------------------------------------------------------
+# -- tasks that processes report -----------------------------------------------------------------
 
 
-def _said(node: Parts, said: Said) -> Iterator[Block]:
-    for identity, state in said.items():
-        process = node.processes.by_id.get(identity)
+def _said(node: Parts, states: Said) -> Iterator[Block]:
+    for process_id, state in states.items():
+        process = node.processes.by_id.get(process_id)
         if process is None:
             continue
-        own = {"job_id": node.job_of(process), "node_id": node.process.hex()}
-        at = {**own, "worker_id": identity.hex(), "worker_pid": process.pid}
+        process_columns = {"job_id": node.job_of(process), "node_id": node.process.hex()}
+        worker_columns = {
+            **process_columns,
+            "worker_id": process_id.hex(),
+            "worker_pid": process.pid,
+        }
         for run in state.get("running", ()):
             if run["direct"]:
-                yield _of_run(run, "RUNNING", {**at, **_since(run)})
+                yield _of_run(run, "RUNNING", {**worker_columns, **_since(run)})
         for run in state.get("queued", ()):
-            yield _of_run(run, "SUBMITTED_TO_WORKER", {**at, **_waiting_since(run)})
+            yield _of_run(run, "SUBMITTED_TO_WORKER", {**worker_columns, **_waiting_since(run)})
         for run in state.get("held", ()):
-            yield _of_run(run, "PENDING_ARGS_AVAIL", {**own, **_waiting_since(run)})
+            yield _of_run(run, "PENDING_ARGS_AVAIL", {**process_columns, **_waiting_since(run)})
         for run in state.get("unsent", ()):
-            yield _of_run(run, "PENDING_NODE_ASSIGNMENT", own)
+            yield _of_run(run, "PENDING_NODE_ASSIGNMENT", process_columns)
 
 
-def _of_run(run: Mapping[str, Any], state: str, at: dict[str, Any]) -> Block:
+def _of_run(run: Mapping[str, Any], state: str, columns: dict[str, Any]) -> Block:
     kind = "ACTOR_TASK" if run["actor"] else "NORMAL_TASK"
-    row = _row(run["name"], state, kind, owner_of(run["task"]), count=run.get("count", 1), **at)
+    row = _row(
+        run["name"], state, kind, owner_of(run["task"]), count=run.get("count", 1), **columns
+    )
     row["actor_id"] = run["actor"].hex()
     return _whole(row, run["task"])
 
@@ -193,11 +200,11 @@ def _whole(row: dict[str, Any], task: bytes) -> Block:
     return Block(row)
 
 
-# -- what has ended --------------------------------------------------------------------------------
+# -- finished tasks ------------------------------------------------------------------------------
 
 
 def _ended(node: Parts) -> Iterator[Block | None]:
-    """Yield what the events tell, the newest first: of what failed its node tells after it ran."""
+    """Yield the finished tasks, newest first, so a task_failed precedes its task_executed."""
     failed: dict[bytes, set[int]] = {}
     left = EVENTS_SCANNED_MAX
     for first, _at, packed in node.catalog.events.packed():
@@ -230,7 +237,7 @@ def _failed(node: Parts, function: str, task: bytes, at_s: float) -> Block:
 
 
 def _sums(node: Parts) -> Iterator[Block | None]:
-    """Yield how many have ended of each function, which is exact whatever the ring has dropped."""
+    """Yield the totals of each function, which are exact even if events were dropped."""
     for (name, is_method), sums in list(node.catalog.sums.by_name.items()):
         kind = "ACTOR_TASK" if is_method else "NORMAL_TASK"
         for state, count in (("FINISHED", sums.ran - sums.failed), ("FAILED", sums.failed)):
@@ -239,7 +246,7 @@ def _sums(node: Parts) -> Iterator[Block | None]:
 
 
 def _job_of(node: Parts, client: bytes) -> str:
-    """Return the job of who submitted a task, where that is a driver or is there still."""
+    """Return the job of a submitter, or "" if it was a worker that has exited."""
     process = node.processes.by_id.get(client)
     if process is not None:
         return node.job_of(process)
@@ -271,15 +278,15 @@ def _executed(kind: str, fields: dict[str, Any], failed: dict[bytes, set[int]]) 
 
 
 def newest_events(node: Parts, limit: int) -> Steps[list[list[SchedulingEvent]]]:
-    """Return the newest batches of events, the newest batch first; each begins with its oldest."""
-    found: list[list[SchedulingEvent]] = []
+    """Return the newest event batches, newest first. Each batch is in chronological order."""
+    batches: list[list[SchedulingEvent]] = []
     for first, _at, packed in node.catalog.events.packed():
-        found.append(node.catalog.events.opened(first, packed))
-        limit -= len(found[-1])
+        batches.append(node.catalog.events.opened(first, packed))
+        limit -= len(batches[-1])
         if limit <= 0:
             break
         yield
-    return found
+    return batches
 
 
 def _is_id(value: Any) -> bool:
@@ -287,9 +294,9 @@ def _is_id(value: Any) -> bool:
 
 
 def is_span(fields: dict[str, Any]) -> bool:
-    """Return whether an event says what ran.
+    """Return whether an event is a valid record of an execution.
 
-    A worker packs these itself: what is no event of a task costs its row, nothing else.
+    Workers pack these events themselves, so a malformed one must cost only its own row.
     """
     return (
         _is_id(fields.get("task"))
@@ -301,9 +308,9 @@ def is_span(fields: dict[str, Any]) -> bool:
     )
 
 
-def events(node: Parts, wanted: Wanted, _said: Said) -> Iterator[Block | None]:
-    """Yield the newest events, the newest first; None is a pause."""
-    left = EVENTS_SCANNED_MAX if wanted.filters else wanted.limit + 1
+def events(node: Parts, query: Wanted, _states: Said) -> Iterator[Block | None]:
+    """Yield the newest events, newest first. None is a pause point."""
+    left = EVENTS_SCANNED_MAX if query.filters else query.limit + 1
     for first, _at, packed in node.catalog.events.packed():
         for event in reversed(node.catalog.events.opened(first, packed)):
             fields = {

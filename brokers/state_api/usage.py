@@ -1,7 +1,6 @@
-"""What processes and this machine use of CPUs and memory, as the kernel counts it.
+"""Reads the CPU time and memory use of local processes and of the host from /proc.
 
-What    CPU time only grows: who looks twice knows the share of the time between.
-Never   keeps anything, or asks of processes on other machines.
+CPU times are cumulative, so a caller computes utilization from two samples.
 """
 
 from __future__ import annotations
@@ -18,14 +17,14 @@ UNKNOWN: dict[str, Any] = {
     "memory_used_bytes": None,
     "memory_total_bytes": None,
 }
-"""Of a machine that says nothing."""
+"""The columns for a host whose usage is unknown."""
 
 
 def of_process(pid: int) -> dict[str, Any]:
-    """Return the CPU time of a process and its memory, without what it shares; None: unknown."""
+    """Return the CPU time and the private memory of a process. Unknown values are None."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as stat, open(f"/proc/{pid}/statm", "rb") as statm:
-            # The name of a program, in parentheses, may have spaces in it.
+            # The program name, in parentheses, may contain spaces.
             ticks = stat.read().rpartition(b")")[2].split()[11:13]
             _size, resident, shared = statm.read().split()[:3]
     except OSError:
@@ -37,7 +36,7 @@ def of_process(pid: int) -> dict[str, Any]:
 
 
 def of_machine() -> dict[str, Any]:
-    """Return what all processes of this machine use together."""
+    """Return the CPU time and memory use of the whole host."""
     try:
         with open("/proc/stat", "rb") as stat:
             ticks = list(map(int, stat.readline().split()[1:9]))
@@ -47,7 +46,7 @@ def of_machine() -> dict[str, Any]:
     except (OSError, KeyError):
         return UNKNOWN
     return {
-        "cpu_busy_s": (sum(ticks) - ticks[3] - ticks[4]) / _TICKS_S,  # Less idle and iowait.
+        "cpu_busy_s": (sum(ticks) - ticks[3] - ticks[4]) / _TICKS_S,  # Minus idle and iowait.
         "cpu_count": os.cpu_count(),
         "memory_used_bytes": total - free,
         "memory_total_bytes": total,

@@ -1,10 +1,8 @@
-"""The way from something that waits to what it waits for, step by step.
+"""Walks the wait-for graph for `why`, from a waiting item to the items that it waits for.
 
-What    WhyWalk begins at an id and asks for an explanation of it at the node that knows; that names
-        what is waited for, and so on. A step that leads back to one above it is a deadlock: they
-        wait for each other.
-Never   asks twice about one thing, takes more than steps_max steps, or waits for a node for ever:
-        who asks gives up and says so.
+The node that owns an item explains it and names the next ones. An edge back to an ancestor is a
+cycle, and is reported as a deadlock. The walk explains each item once, and stops after steps_max
+steps. The caller handles timeouts by calling failed().
 """
 
 from __future__ import annotations
@@ -17,12 +15,12 @@ from zray.protocol.ids import NodeId
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """What is to be explained.
+    """An item to explain.
 
     Args:
-        node: which knows.
-        identity: of an object, task, call or actor (16 bytes), or of a process (8).
-        about: of a process: the task, call or actor that is of interest there; b"" for all.
+        node: the node that can explain it.
+        target_id: an object, task, call or actor (16 bytes), or a process (8 bytes).
+        about: for a process, the task, call or actor of interest in it, or b"" for all.
     """
 
     node: NodeId
@@ -32,7 +30,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """Ask for the explanation of a step."""
+    """Ask a node for the explanation of a step."""
 
     step: int
     place: Place
@@ -48,55 +46,57 @@ class _Step:
 
 
 class WhyWalk:
-    """One question.
+    """The state of one `why` query.
 
     Args:
-        place: where it begins.
-        steps_max: looks at most.
+        steps_max: the maximum number of explanations to request.
     """
 
-    def __init__(self, place: Place, *, steps_max: int) -> None:
+    def __init__(self, target: Place, *, steps_max: int) -> None:
         self.commands: list[Look] = []
         self._steps_max = steps_max
         self._steps: list[_Step] = []
         self._seen: dict[tuple[bytes, bytes], int] = {}
         self._open = 0
         self._looks = 0
-        self._add(place, -1)
+        self._add(target, -1)
 
     @property
     def is_over(self) -> bool:
-        """Whether every step has been explained, or will not be."""
+        """Return whether no explanation is outstanding."""
         return self._open == 0
 
-    def took(self, number: int, found: dict[str, Any], following: list[Place]) -> None:
-        """A step is explained: what it says, and what it waits for."""
+    def took(self, number: int, explanation: dict[str, Any], next_steps: list[Place]) -> None:
+        """Record the explanation of a step, and add the items that it waits for."""
         step = self._steps[number]
         if step.found is not None:
             return
-        step.found = found
+        step.found = explanation
         self._open -= 1
-        for place in following:
-            self._add(place, number)
+        for target in next_steps:
+            self._add(target, number)
 
     def failed(self, number: int, reason: str) -> None:
-        """Nobody explains a step."""
+        """Record that a step could not be explained."""
         self.took(number, {"state": "UNEXPLAINED", "text": reason}, [])
 
-    def _add(self, place: Place, parent: int) -> None:
+    def _add(self, target: Place, parent: int) -> None:
         depth = self._steps[parent].depth + 1 if parent >= 0 else 0
-        step = _Step(place, parent, depth)
+        step = _Step(target, parent, depth)
         number = len(self._steps)
-        before = self._seen.get((place.identity, place.about))
+        before = self._seen.get((target.identity, target.about))
         if before is not None:
             step.found = self._again(before, parent)
         elif self._looks >= self._steps_max:
-            step.found = {"state": "CUT", "text": "and so on: ask about this one to see more"}
+            step.found = {
+                "state": "CUT",
+                "text": "the step limit was reached: ask about this one to see more",
+            }
         else:
-            self._seen[place.identity, place.about] = number
+            self._seen[target.identity, target.about] = number
             self._looks += 1
             self._open += 1
-            self.commands.append(Look(number, place))
+            self.commands.append(Look(number, target))
         self._steps.append(step)
         if parent >= 0:
             self._steps[parent].children.append(number)
@@ -105,13 +105,13 @@ class WhyWalk:
         above = parent
         while above >= 0:
             if above == before:
-                text = "a deadlock: it is the one above, which waits for this; none of them goes on"
+                text = "a deadlock: this is the same item as above, so none of them can continue"
                 return {"state": "DEADLOCK", "text": text}
             above = self._steps[above].parent
-        return {"state": "SEEN", "text": "as said above"}
+        return {"state": "SEEN", "text": "see above"}
 
     def result(self) -> list[dict[str, Any]]:
-        """Return the steps, each behind the one it explains, with its depth."""
+        """Return the steps in depth-first order, each with its depth."""
         rows: list[dict[str, Any]] = []
         waiting = [0]
         while waiting:
@@ -121,14 +121,14 @@ class WhyWalk:
                     "depth": step.depth,
                     "id": step.place.identity.hex(),
                     "node_id": step.place.node.hex(),
-                    **(step.found or {"state": "UNEXPLAINED", "text": "nobody has answered"}),
+                    **(step.found or {"state": "UNEXPLAINED", "text": "no node has replied"}),
                 }
             )
             waiting.extend(reversed(step.children))
         return rows
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is violated."""
         assert self._open == sum(step.found is None for step in self._steps)
         assert self._looks <= self._steps_max
         for number, step in enumerate(self._steps):

@@ -193,7 +193,7 @@ def test_why_goes_from_an_argument_to_the_stack_on_the_other_node(
 
     wait_until(who_holds_it, 20)
     first, full, holder = state.why(queued).steps
-    assert "it needs 1 CPU and 1 far, elsewhere than here" in first["text"]
+    assert "it needs 1 CPU and 1 far on another node" in first["text"]
     assert "1 far of which 0 of 2 are free" in full["text"]
     assert full["node_id"] == holder["node_id"] == far.node_id
     assert holder["name"] == "rest"
@@ -231,9 +231,9 @@ def test_an_id_may_be_shortened_as_far_as_it_is_the_only_one(two_nodes: Cluster,
     identity = ref.hex()
     assert state.why(f"{identity[:16]}:{int(identity[16:], 16):x}").steps[0]["id"] == identity
     assert state.why(identity[:13]).steps[0]["id"] == identity[:16]
-    with pytest.raises(zray.errors.UserError, match="any of these"):
+    with pytest.raises(zray.errors.UserError, match="is ambiguous"):
         state.why(identity[:8])
-    with pytest.raises(zray.errors.UserError, match="nothing that is there"):
+    with pytest.raises(zray.errors.UserError, match="no known id begins"):
         state.why("0123456789abcd")
     with pytest.raises(zray.errors.UserError, match="zray-node status"):
         state.why(two_nodes.nodes[0].node_id)

@@ -16,7 +16,7 @@ DRIVER = b"nodedriv"
 @pytest.mark.parametrize(
     ("trouble", "unanswered", "said"),
     [
-        ("of 3 nodes that have them 2 are away", 1, "pid 7 runs; what this node asks of .* away$"),
+        ("of 3 nodes that have them 2 are away", 1, "pid 7 runs; this node's requests to .* away$"),
         ("of 3 nodes that have them 2 are away", 0, "pid 7 runs$"),
         ("", 1, "pid 7 runs$"),
     ],

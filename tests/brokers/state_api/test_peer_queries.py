@@ -125,7 +125,7 @@ def test_who_refuses_and_who_does_not_know_the_question_is_named(sides: tuple[Si
     settle(one, other)
     refused, unheard = one.gathered
     assert refused.missing == {A: "not today", B: "not today"}
-    assert "does not know the question 'unheard'" in unheard.missing[B]
+    assert "does not know the query 'unheard'" in unheard.missing[B]
 
 
 def test_nobody_waits_for_a_node_that_is_gone_or_silent(sides: tuple[Side, Side]) -> None:

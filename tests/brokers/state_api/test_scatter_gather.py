@@ -108,7 +108,7 @@ def test_a_question_to_nobody_is_answered(gatherings):
 
 def test_too_many_questions_are_refused_until_one_is_over(gatherings):
     numbers = [gatherings.begin([A], rows_max=1, now=0.0) for _ in range(3)]
-    with pytest.raises(ClusterError, match="3 questions"):
+    with pytest.raises(ClusterError, match="3 queries"):
         gatherings.begin([A], rows_max=1, now=0.0)
     gatherings.took(numbers[0], A, [], more=False, now=0.0)
     gatherings.begin([A], rows_max=1, now=0.0)
