@@ -1,9 +1,8 @@
-"""Recovery from the death of another node.
+"""Failover and lineage reconstruction: recovery from the death of another node.
 
 Files (P = pure state machine, S = does I/O):
-
-    object_recovery.py  S  which task made an object, and that it runs again
-    actor_adoption.py   S  living actors of dead homes, which go on under the successor
-    actors.py           S  the actors of dead homes, for their successor
-    lineage.py          S  the tasks behind the objects of dead homes, for their successor
+    object_recovery.py  S  records which task created an object, and resubmits it after a loss
+    actor_adoption.py   S  keeps living actors running when their owner node dies
+    actors.py           S  prepares this node's actors for failover, and takes over a dead node's
+    lineage.py          S  finds the tasks of a dead node's objects in the replica of its lineage
 """

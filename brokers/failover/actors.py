@@ -1,10 +1,10 @@
-"""Actors of dead homes: what this node leaves to its successor, and those that it takes on.
+"""Actor failover: replicates this node's actors to its successor, and takes over a dead node's.
 
-What    What a home has told this node of its actors (brokers/actor_manager/spec_replication.py)
-        becomes this node's when the GCS names it as successor. Their next lives wait until the
-        former ones have certainly stopped. Names of which this node knows nothing are free by then.
-Never   starts an actor, or counts a lease: dispatcher and fences do.
-Spec    docs/explanation/recovery.md, "When its home is lost".
+An owner node sends its successor the specs of the actors that should outlive it
+(brokers/actor_manager/spec_replication.py). When the GCS declares the owner node dead, the
+successor becomes their owner. It restarts an actor only after the old incarnation has certainly
+stopped (brokers/actor_manager/fencing.py). At that time it also frees the names of the dead node's
+actors that it does not know.
 """
 
 from __future__ import annotations
@@ -25,17 +25,12 @@ if TYPE_CHECKING:
     from ..peers.membership import Membership
 
 _MARGIN_S = 1.0
-"""Names are looked at so long after the last life that may have had one is over."""
+"""Unknown actors' names are freed this long after the last lease that could cover them has expired.
+"""
 
 
 class InheritedActors:
-    """Both sides, for one node.
-
-    Args:
-        cluster: the node among others.
-        members: these.
-        membership: who succeeds whom.
-    """
+    """The owner node's and the successor's side of actor failover."""
 
     def __init__(self, cluster: ClusterParts, members: Members, membership: Membership) -> None:
         self._cluster = cluster
@@ -45,162 +40,167 @@ class InheritedActors:
         self.adoptions: Adoptions = Adoptions(cluster, members, membership)
         self.machine = Inheritance(lambda job: self._node.processes.jobs.get(job), self._pid_of)
         self._jobs: set[str] = set()
-        """Of inherited actors whose drivers are gone: the GCS knows of them through this node."""
+        """The ended jobs of detached actors that were taken over. This node keeps their details in
+        the GCS."""
         self._taken: set[ActorId] = set()
-        """Those that this node has taken on."""
+        """The actors that this node has taken over."""
         self._names_at: dict[NodeId, float] = {}
-        """Dead homes, and when no name of theirs is taken by an actor that nobody knows."""
+        """By dead owner node: the time at which the names of its unknown actors can be freed."""
 
-    # -- what this node leaves ---------------------------------------------------------------------
+    # -- as the owner node -----------------------------------------------------------------------
 
     def _pid_of(self, worker: ProcessId) -> int:
         process = self._node.post.process_of(worker)
         return 0 if process is None else process.pid
 
     def named(self, successor: NodeId) -> None:
-        """The GCS has another successor for this node, or none."""
+        """Replicate the actors to the new successor that the GCS has confirmed (b"": none)."""
         self.machine.named(successor, self._node.dispatcher.actors.values())
         self._send()
         self._cluster.journals.look()
 
     def node_joined(self, node: NodeId) -> None:
-        """A node is there: what it had told may be out of date, and what it was told lost."""
+        """Resynchronize with a newly linked node, as earlier messages may have been lost."""
         self.machine.node_joined(node)
         self.adoptions.node_joined(node)
         if node == self.machine.successor:
             self.named(node)
 
-    def changed(self, identity: ActorId) -> None:
-        """An actor of this node is in another state, or dead."""
-        actor = self._node.dispatcher.actors.get(identity)
+    def changed(self, actor_id: ActorId) -> None:
+        """Replicate the new state or the death of an actor that this node owns."""
+        actor = self._node.dispatcher.actors.get(actor_id)
         if actor is None:
-            self.machine.ended(identity)
+            self.machine.ended(actor_id)
         else:
             self.machine.changed(actor)
         if self.machine.outbox:
             self._send()
 
-    def lives_on(self, identity: ActorId) -> bool:
-        """Return whether an actor goes on when this node ends now."""
-        actor = self._node.dispatcher.actors.get(identity)
-        if actor is None or identity not in self.machine.left:
+    def lives_on(self, actor_id: ActorId) -> bool:
+        """Return whether an actor would survive if this node ended now."""
+        actor = self._node.dispatcher.actors.get(actor_id)
+        if actor is None or actor_id not in self.machine.left:
             return False
-        has_copy = actor.details.get("survives") == "node"
-        return has_copy or actor.journal_at != self._node.process
+        has_replica = actor.details.get("survives") == "node"
+        return has_replica or actor.journal_at != self._node.process
 
     def successor(self) -> NodeId | None:
-        """Return who has the books when this node is dead; b"": not known yet; None: nobody."""
+        """Return this node's successor, b"" if it is unconfirmed, or None if there is none."""
         gcs = self._cluster.gcs
         if gcs is None or not self._cluster.lineage.copying.has_others:
             return None
         return gcs.succession.successor
 
     def is_named(self) -> bool:
-        """Return whether the GCS knows that node; without a GCS nobody could take over."""
+        """Return whether the successor is settled, or this node's lease has expired anyway."""
         return self.successor() != b"" or self._node.loop.now >= self._membership.lease_until
 
-    def successor_of(self, identity: ActorId) -> NodeId | None:
-        """Return who takes an actor on when this node is dead; None: it ends with this node.
+    def successor_of(self, actor_id: ActorId) -> NodeId | None:
+        """Return the node that would take over an actor, or None if the actor ends with this node.
 
-        b"": nobody is known, and it waits until somebody is.
+        b"" means that no successor is confirmed yet, and the actor must wait for one.
         """
-        found, gcs = self._node.dispatcher.actors.get(identity), self._cluster.gcs
-        if found is None or not found.outlives_home or gcs is None:
+        actor, gcs = self._node.dispatcher.actors.get(actor_id), self._cluster.gcs
+        if actor is None or not actor.outlives_home or gcs is None:
             return None
-        owner = found.ends_with
+        owner = actor.ends_with
         is_local = not is_actor_id(owner) and node_of(bytes.fromhex(owner)) == self._node.process
         return None if is_local else gcs.succession.successor
 
     def keeper(self) -> NodeId | None:
-        """Return who is to have second copies of what actors make; None: there is nobody."""
+        """Return the node that should replicate the objects of this node's actors, or None."""
         leaving, gcs = self._cluster.draining.others, self._cluster.gcs
         others = [each.node for each in self._members.nodes if each.node not in leaving]
         if self._node.role is not Role.NODE or not others:
-            return None  # What a driver has made ends with it.
+            return None  # The actors of a remote driver end with it.
         successor = b"" if gcs is None else gcs.succession.successor
         return successor if successor in others else min(others)
 
     def _send(self) -> None:
-        for line in self.machine.outbox.take():
-            self._members.send(line.peer, line.kind, *line.fields)
+        for message in self.machine.outbox.take():
+            self._members.send(message.peer, message.kind, *message.fields)
 
-    # -- what others have taken on -----------------------------------------------------------------
+    # -- failovers on other nodes ----------------------------------------------------------------
 
     def look(self) -> None:
-        """The table of nodes may have changed, or a successor has its books."""
+        """Re-resolve the owners of remote actors after a change of membership or a failover."""
         self._cluster.watchers.look()
         self._cluster.actors_elsewhere.look(self._node.loop.now)
         self._cluster.journals.look()
         self._node.estates.look(self._cluster.successors.home)
 
-    # -- what others leave to it -------------------------------------------------------------------
+    # -- as the successor ------------------------------------------------------------------------
 
-    def keep(self, home: NodeId, actor: ActorId, *fields: Any) -> None:
-        """ACTOR_KEPT."""
-        before = self.machine.keep(home, actor, *fields)
-        had_copy = before is not None and before.journal_at == home
-        if had_copy and fields[-2] not in (home, self._node.process):
-            remove_journal(self._node.directory, actor)  # Its new host has what counts now.
-
-    def over(self, home: NodeId, actor: ActorId) -> None:
-        """ACTOR_OVER."""
-        kept = self.machine.over(home, actor)
-        if kept is not None and kept.journal_at == home:
+    def keep(self, owner_node: NodeId, actor: ActorId, *fields: Any) -> None:
+        """Handle REPLICATE_ACTOR: store the spec of another node's actor."""
+        previous = self.machine.keep(owner_node, actor, *fields)
+        had_replica = previous is not None and previous.journal_at == owner_node
+        if had_replica and fields[-2] not in (owner_node, self._node.process):
+            # The current journal is now on the executing node.
             remove_journal(self._node.directory, actor)
 
-    def adopted(self, peer: NodeId, home: NodeId, workers: list[ProcessId]) -> None:
-        """ADOPT."""
-        self.adoptions.adopted(peer, home, workers)
+    def over(self, owner_node: NodeId, actor: ActorId) -> None:
+        """Handle FORGET_ACTOR: delete the spec and the journal replica of an ended actor."""
+        spec = self.machine.over(owner_node, actor)
+        if spec is not None and spec.journal_at == owner_node:
+            remove_journal(self._node.directory, actor)
 
-    def inherit(self, home: NodeId) -> None:
-        """This node has the books of a dead one: take its actors on."""
+    def adopted(self, peer: NodeId, owner_node: NodeId, workers: list[ProcessId]) -> None:
+        """Handle FAILOVER_WORKERS; see actor_adoption.py."""
+        self.adoptions.adopted(peer, owner_node, workers)
+
+    def inherit(self, owner_node: NodeId) -> None:
+        """Take over the actors of a dead owner node."""
         node = self._node
-        cause = f"its home, node {home.hex()}, is dead"
-        actors = self.machine.taken(home)
+        cause = f"its owner node {owner_node.hex()} is dead"
+        actors = self.machine.taken(owner_node)
         gcs = self._cluster.gcs
-        assert gcs is not None, "it names the successors"
+        assert gcs is not None, "only the GCS names successors"
         for actor, _details in actors:
             if self._is_over(actor.ends_with):
-                actor.worker = None  # It ends with its driver.
-        self.adoptions.take_on(home, [actor for actor, _details in actors], self.machine.pids)
-        again = [actor.actor for actor, _details in actors if actor.worker is None]
-        self._cluster.hosting.inherit(home, again)
+                actor.worker = None  # The actor ends with its driver.
+        self.adoptions.take_on(owner_node, [actor for actor, _details in actors], self.machine.pids)
+        to_restart = [actor.actor for actor, _details in actors if actor.worker is None]
+        self._cluster.hosting.inherit(owner_node, to_restart)
         for actor, details in actors:
             job = actor.details["env"][JOB_VARIABLE]
-            is_over = self._is_over(job)
+            has_job_ended = self._is_over(job)
             if details is not None:
                 node.processes.jobs.setdefault(job, details)
-                if is_over and actor.details["detached"] and job not in self._jobs:
+                if has_job_ended and actor.details["detached"] and job not in self._jobs:
                     self._jobs.add(job)
                     gcs.tables.keep_job(bytes.fromhex(job), details)
             node.catalog.actor_created(actor.actor, actor.class_id, job, actor.details)
             gcs.tables.inherit_actor(actor)
             node.objects.actor_inherited(actor.actor)
-            if actor.journal_at == home:
+            if actor.journal_at == owner_node:
                 objects = self._cluster.journals.objects_of(actor.actor)
                 node.estates.recorded(actor.actor, objects)
             node.estates.pin_arguments(actor.actor, actor.details)
             node.owners.watch(actor.ends_with)
-            node.dispatcher.inherit(actor, home, cause)
+            node.dispatcher.inherit(actor, owner_node, cause)
             self._taken.add(actor.actor)
         self.adoptions.hear_out()
         self._end_orphans()
-        self._names_at[home] = self._membership.dead_leases_end_at + _MARGIN_S
-        print(f"{len(actors)} actors of node {home.hex()} go on under this one", flush=True)
+        self._names_at[owner_node] = self._membership.dead_leases_end_at + _MARGIN_S
+        print(f"{len(actors)} actors of node {owner_node.hex()} go on under this one", flush=True)
 
     def open(self) -> None:
-        """All that inherit() was to take on is here: who asks is told of it."""
+        """Start serving requests for the actors that take_over() has registered."""
         own = self._node.process
         self._cluster.successors.said(own, self._membership.homes_of(own))
         self.look()
 
     def _end_orphans(self) -> None:
-        """End those whose driver is gone: its node may have died with the home, or just before."""
-        dispatcher = self._node.dispatcher
-        self._taken &= dispatcher.actors.keys()
-        for identity in sorted(self._taken):
-            if self._is_over(dispatcher.actors[identity].ends_with):
-                dispatcher.kill(identity, "its driver has ended", no_restart=True)
+        """Kill the actors that were taken over and whose driver is gone.
+
+        The driver's node may have died together with their owner node, or just before it.
+        """
+        actor_manager = self._node.dispatcher
+        self._taken &= actor_manager.actors.keys()
+        for actor_id in sorted(self._taken):
+            if self._is_over(actor_manager.actors[actor_id].ends_with):
+                actor_manager.kill(actor_id, "its driver has ended", no_restart=True)
 
     def _is_over(self, job: str) -> bool:
         if is_actor_id(job):
@@ -211,29 +211,31 @@ class InheritedActors:
         return driver in self._membership.ended and driver not in self._membership.living
 
     def sweep(self) -> None:
-        """A few times a second."""
+        """Run the periodic cleanup after failovers. Call this a few times a second."""
         self.look()
         self.adoptions.sweep()
         membership, now = self._membership, self._node.loop.now
         if self._taken:
             self._end_orphans()
-        for home in [home for home in self.machine.kept if home in membership.ended]:
-            for actor, _job in self.machine.taken(home):  # It is another one's.
-                if actor.journal_at == home:
+        for owner_node in [
+            owner_node for owner_node in self.machine.kept if owner_node in membership.ended
+        ]:
+            for actor, _job in self.machine.taken(owner_node):  # Another node has taken it over.
+                if actor.journal_at == owner_node:
                     remove_journal(self._node.directory, actor.actor)
         gcs = self._cluster.gcs
         if gcs is None:
             return
-        due = [home for home, at in self._names_at.items() if at <= now]
-        for home in due:
-            del self._names_at[home]
+        due = [owner_node for owner_node, free_at in self._names_at.items() if free_at <= now]
+        for owner_node in due:
+            del self._names_at[owner_node]
         if due:
             _own, *inherited = membership.homes_of(membership.own)
-            for home in inherited:
-                gcs.tables.end_unknown(home)
+            for owner_node in inherited:
+                gcs.tables.end_unknown(owner_node)
         if self._jobs:
             actors = self._node.dispatcher.actors.values()
-            over = self._jobs - {actor.details["env"][JOB_VARIABLE] for actor in actors}
-            self._jobs -= over
-            for job in over:
+            unused_jobs = self._jobs - {actor.details["env"][JOB_VARIABLE] for actor in actors}
+            self._jobs -= unused_jobs
+            for job in unused_jobs:
                 gcs.tables.forget_job(bytes.fromhex(job))

@@ -1,10 +1,9 @@
-"""The lineage of dead homes: their successor makes again what was lost with them.
+"""Prepares lineage reconstruction for the objects of a dead owner node, on its successor.
 
-What    When all nodes have said what they have of a dead home's objects, InheritedLineage reads the
-        copy of that home's lineage, a little in each wake, and finds the task of each object that
-        is held. From then on such a task is known as if it had been submitted here: what it needs
-        is held, its record is in this node's own lineage.
-Never   runs a task, or decides when one runs (brokers/objects/reconstruction.py).
+Once all nodes have reported what they have of those objects, the successor indexes its replica of
+the dead node's lineage in small steps, and finds the task of each referenced object. Such a task is
+then treated as if it had been submitted here: its inputs are pinned, and its record is copied into
+this node's lineage. brokers/objects/reconstruction.py decides when it runs.
 """
 
 from __future__ import annotations
@@ -36,39 +35,39 @@ if TYPE_CHECKING:
     from ..interfaces import NodeParts
 
 _STEPS = 4
-"""In each wake; one takes a millisecond or two, and the node's other work waits no longer."""
+"""The steps per event loop iteration. Each takes a millisecond or two."""
 _OBJECTS = 20
-"""Whose tasks are found in one step."""
+"""The number of objects whose tasks are looked up in one step."""
 
 
 class InheritedLineage:
-    """What was submitted at the dead homes whose books this node has.
+    """Recovers the tasks of the dead owner nodes that this node has taken over.
 
     Args:
-        node: their successor.
-        copies: what it keeps of others' lineage.
-        open_books: called with the homes whose lost objects can be asked for.
+        replicas: the replicas of other nodes' lineage.
+        on_done: called with the dead nodes once their lost objects can be requested.
     """
 
     def __init__(
-        self, node: NodeParts, copies: LineageCopies, open_books: Callable[[list[NodeId]], None]
+        self, node: NodeParts, replicas: LineageCopies, on_done: Callable[[list[NodeId]], None]
     ) -> None:
         self._node = node
-        self._copies = copies
-        self._open = open_books
+        self._copies = replicas
+        self._open = on_done
         self._work: deque[Iterator[None]] = deque()
         self._classes: dict[tuple[ProcessId, int], TaskClass] = {}
         self._looked_for: set[ObjectId] = set()
-        """Objects that were asked for late, and whose tasks are being looked for."""
+        """The objects that were requested after the failover, and whose tasks are being looked up.
+        """
         node.objects.reconstruction.recall = self._recall
 
     @property
     def has_more(self) -> bool:
-        """Whether serve() has something to do."""
+        """Whether serve() has work to do."""
         return bool(self._work)
 
     def serve(self) -> None:
-        """Do a little of what is to be done."""
+        """Run a few steps of the pending lookups."""
         for _ in range(_STEPS):
             if not self._work:
                 return
@@ -77,120 +76,123 @@ class InheritedLineage:
             except StopIteration:
                 self._work.popleft()
 
-    def gathered(self, homes: list[NodeId]) -> None:
-        """All that is left of the objects of dead homes is known."""
-        self._work.append(self._find_all(homes))
+    def gathered(self, dead_nodes: list[NodeId]) -> None:
+        """Start the lookups, now that all nodes have reported on these dead nodes' objects."""
+        self._work.append(self._find_all(dead_nodes))
 
-    def _find_all(self, homes: list[NodeId]) -> Iterator[None]:
+    def _find_all(self, dead_nodes: list[NodeId]) -> Iterator[None]:
         objects = self._node.objects
         lost = (None, objects.copies_died_outcome)
-        wanted = [
-            identity
-            for identity, entry in objects.homes.objects_of(homes)
-            if entry.outcome in lost or entry.nbytes  # A small value can't be lost any more.
+        needed = [
+            result_id
+            for result_id, entry in objects.homes.objects_of(dead_nodes)
+            # A small value that is known here can't be lost.
+            if entry.outcome in lost or entry.nbytes
         ]
-        if wanted:
-            yield from self._read(homes)
-        for low in range(0, len(wanted), _OBJECTS):
-            for identity in wanted[low : low + _OBJECTS]:
-                self._find(identity)
+        if needed:
+            yield from self._read(dead_nodes)
+        for low in range(0, len(needed), _OBJECTS):
+            for result_id in needed[low : low + _OBJECTS]:
+                self._find(result_id)
             yield
-        self._open(homes)
+        self._open(dead_nodes)
 
-    def _read(self, homes: list[NodeId]) -> Iterator[None]:
-        for home in homes:
-            for job, lineage in self._copies.of_dead(home).items():
-                while not lineage.is_read and self._lives(job):
-                    lineage.read_on()
+    def _read(self, dead_nodes: list[NodeId]) -> Iterator[None]:
+        for dead_node in dead_nodes:
+            for job, index in self._copies.of_dead(dead_node).items():
+                while not index.is_read and self._lives(job):
+                    index.read_on()
                     yield
 
     def _lives(self, job: str) -> bool:
-        """Whether a job goes on: what it has made is of use to nobody else."""
+        """Return whether a job is still running. The objects of an ended job need no recovery."""
         node = self._node
         if not job or job in node.scheduler.ended_jobs or node.cluster is None:
             return False
-        home = node_of(bytes.fromhex(job))
-        return home == node.process or home in node.cluster.members
+        owner_node = node_of(bytes.fromhex(job))
+        return owner_node == node.process or owner_node in node.cluster.members
 
-    def _recall(self, identity: ObjectId) -> bool:
-        """Somebody asks for an object of which nobody had said that it holds it."""
+    def _recall(self, object_id: ObjectId) -> bool:
+        """Start a lookup for an object that no node had reported. Return whether it started."""
         node = self._node
-        if not node.objects.homes.is_inherited(identity):
+        if not node.objects.homes.is_inherited(object_id):
             return False
-        if identity in self._looked_for:
+        if object_id in self._looked_for:
             return False
-        self._looked_for.add(identity)
-        self._work.append(self._find_late(identity))
+        self._looked_for.add(object_id)
+        self._work.append(self._find_late(object_id))
         return True
 
-    def _find_late(self, identity: ObjectId) -> Iterator[None]:
-        yield from self._read([node_of(identity)])
-        self._find(identity)
+    def _find_late(self, object_id: ObjectId) -> Iterator[None]:
+        yield from self._read([node_of(object_id)])
+        self._find(object_id)
         objects = self._node.objects
-        entry = objects.entries.get(identity)
+        entry = objects.entries.get(object_id)
         if entry is not None:
-            objects.reconstruction.wanted(identity, entry)
-        self._looked_for.discard(identity)
+            objects.reconstruction.wanted(object_id, entry)
+        self._looked_for.discard(object_id)
 
     # -- tasks -------------------------------------------------------------------------------------
 
-    def _find(self, identity: ObjectId) -> None:
-        """Find the value of an object, or its task, after those of what that needs."""
+    def _find(self, object_id: ObjectId) -> None:
+        """Recover an object's value, or register its task after the tasks of its inputs."""
         node = self._node
-        if node.objects.homes.is_lost(identity):
-            for lineage in self._copies.of_dead(node_of(identity)).values():
-                value = lineage.value(identity)
+        if node.objects.homes.is_lost(object_id):
+            for index in self._copies.of_dead(node_of(object_id)).values():
+                value = index.value(object_id)
                 if value is not None:
-                    node.objects.homes.found(identity, value)
+                    node.objects.homes.found(object_id, value)
                     return
         reconstruction = node.objects.reconstruction
-        found: dict[ObjectId, tuple[Batch, int] | None] = {}
-        ahead = [identity]
-        while ahead:
-            each = ahead[-1]
-            task = task_of(each)
+        batches: dict[ObjectId, tuple[Batch, int] | None] = {}
+        stack = [object_id]
+        while stack:
+            current = stack[-1]
+            task = task_of(current)
             if task in reconstruction.origins:
-                ahead.pop()
-            elif task not in found:
-                found[task] = batch = self._batch(task)
+                stack.pop()
+            elif task not in batches:
+                batches[task] = batch = self._batch(task)
                 if batch is not None and not batch[0].why_not:
                     submitted, item = batch
                     inputs = submitted.inputs[item]
-                    ahead += [one for one in inputs if node.objects.homes.is_inherited(one)]
+                    stack += [
+                        input_id for input_id in inputs if node.objects.homes.is_inherited(input_id)
+                    ]
             else:
-                ahead.pop()
-                batch = found[task]
-                # Who needs it holds what can't run again.
+                stack.pop()
+                batch = batches[task]
+                # If a task can't run again, the tasks that need its result pin that result.
                 if batch is not None and not batch[0].why_not:
                     reconstruction.origin(task, *batch)
-        task = task_of(identity)
+        task = task_of(object_id)
         known = reconstruction.origins.get(task)
-        batch = found.get(task) if known is None else (known.batch, known.item)
+        batch = batches.get(task) if known is None else (known.batch, known.item)
         if batch is not None:
-            reconstruction.made(identity, *batch)
+            reconstruction.made(object_id, *batch)
 
     def _batch(self, task: ObjectId) -> tuple[Batch, int] | None:
-        """Return what had submitted a task, and which item of that it is."""
+        """Return the batch that contains a task, and the task's index in it."""
         client, number = owner_of(task), task_number_of(number_of(task))
-        for job, lineage in self._copies.of_dead(node_of(task)).items():
-            row = lineage.find(client, number) if self._lives(job) else None
+        for job, index in self._copies.of_dead(node_of(task)).items():
+            row = index.find(client, number) if self._lives(job) else None
             if row is not None:
                 first, record = row
                 known = self._node.objects.reconstruction.batches.get(object_id(client, first))
-                batch = known or self._submitted(job, lineage, record)
+                batch = known or self._submitted(job, index, record)
                 return None if batch is None else (batch, number - first)
         return None
 
-    def _submitted(self, job: str, lineage: SealedLineage, record: bytes) -> Batch | None:
-        """Write a dead node's record into this one's lineage, from which it can run."""
+    def _submitted(self, job: str, index: SealedLineage, record: bytes) -> Batch | None:
+        """Copy a dead node's batch into this node's lineage, so that it can be resubmitted."""
         node = self._node
         _kind, client, row, payload = unpackb(record)
         class_number, first, count, low, high, mode, retries = row[:7]
         task_class = self._classes.get((client, class_number))
         if task_class is None:
-            spec = lineage.classes.get((client, class_number))
+            spec = index.classes.get((client, class_number))
             if spec is None:
-                return None  # It was beyond the cap.
+                return None  # The record of its task class was lost to the size limit.
             task_class = self._classes[client, class_number] = TaskClass(client, class_number, spec)
             node.catalog.class_declared(job, client, class_number, spec)
         work = Range(task_class, first, count, low, high, mode, payload, retries)

@@ -1,8 +1,8 @@
-"""Lost objects are made again: from which record, and by whom.
+"""Connects lineage reconstruction to the scheduler and to the lineage log.
 
-What    Notes which submitted task has made a large object, when the object is registered, and puts
-        the task in the queue once more when brokers/objects/reconstruction.py says so.
-Never   decides what is made again.
+When a large object is registered, this module records which submitted task created it. When
+brokers/objects/reconstruction.py decides to reconstruct the object, it reads the task's record and
+resubmits the task.
 """
 
 from __future__ import annotations
@@ -36,89 +36,96 @@ if TYPE_CHECKING:
     from ..interfaces import NodeParts
 
 _RENEWED_BYTES = 16 << 20
-"""Of records that are written anew at a time: it takes some 20 ms."""
+"""The bytes of records to reappend in one call, which takes about 20 ms."""
 
 
 def why_lost(reason: str) -> bytes:
-    """Return the outcome of an object that is lost, and can't be made again for this reason."""
+    """Return the error outcome of a lost object that can't be reconstructed for this reason."""
     kind = errors.OwnerDiedError if reason == OWNER_DIED else errors.ObjectLostError
     return error_outcome(
         kind(f"every node that had this object is gone, and it can't be made again: {reason}")
     )
 
 
-def made_here(node: NodeParts, process: ProcessId, identity: ObjectId) -> None:
-    """REGISTER: a process of ours has written a large object."""
-    if process != owner_of(identity) and _may_be_needed(node, identity):
+def made_here(node: NodeParts, process: ProcessId, object_id: ObjectId) -> None:
+    """Record the task that created a large object on a local worker (REGISTER)."""
+    if process != owner_of(object_id) and _may_be_needed(node, object_id):
         worker = node.scheduler.workers.get(process)
         if worker is not None:
-            _note(node, identity, (worker,))
+            _note(node, object_id, (worker,))
 
 
-def made_there(node: NodeParts, peer: bytes, identity: ObjectId) -> None:
-    """STORED_AT: a worker that we have borrowed has."""
-    if _may_be_needed(node, identity):
-        borrowed = node.scheduler.borrowing.borrowed
-        _note(node, identity, [each for each in borrowed.values() if each.lender == peer])
+def made_there(node: NodeParts, peer: bytes, object_id: ObjectId) -> None:
+    """Record the task that created a large object on a remote worker (STORED_AT)."""
+    if _may_be_needed(node, object_id):
+        remote_workers = node.scheduler.borrowing.borrowed
+        _note(node, object_id, [each for each in remote_workers.values() if each.lender == peer])
 
 
 def shared(
-    node: NodeParts, process: ProcessId, identity: ObjectId = b"", found: bytes | None = None
+    node: NodeParts,
+    process: ProcessId,
+    object_id: ObjectId = b"",
+    packed_outcome: bytes | None = None,
 ) -> None:
-    """References leave a process. They may outlive this node where its job does.
+    """Replicate the lineage of refs that a worker passes on, if its job outlives this node.
 
-    So what is known of the objects goes to who keeps this node's lineage: their tasks, which may
-    have been submitted a moment ago, or (``found``) the value of one, where that is small.
+    The lineage is either the tasks, which may have been submitted a moment ago, or the small value
+    of one object (`packed_outcome`).
     """
     worker = node.scheduler.workers.get(process)
     if worker is None or node.cluster is None or not node.cluster.lineage.copying.copies:
         return
     job = job_of(worker.env)
     if job and node_of(bytes.fromhex(job)) != node.process:
-        if found is not None and found[0] not in (outcome.STORED, outcome.ELSEWHERE):
-            node.catalog.value_shared(job, identity, found)
-        is_pending = found is None and owner_of(identity) == process if identity else False
-        number = task_number_of(number_of(identity)) if is_pending else 0
+        if packed_outcome is not None and packed_outcome[0] not in (
+            outcome.STORED,
+            outcome.ELSEWHERE,
+        ):
+            node.catalog.value_shared(job, object_id, packed_outcome)
+        is_pending = (
+            packed_outcome is None and owner_of(object_id) == process if object_id else False
+        )
+        number = task_number_of(number_of(object_id)) if is_pending else 0
         node.cluster.lineage.shared(process, number)
 
 
-def is_spare(node: NodeParts, identity: ObjectId, peer: bytes = b"") -> bool:
-    """Whether what a task has made again is not needed: it was made beside what was lost.
+def is_spare(node: NodeParts, object_id: ObjectId, peer: bytes = b"") -> bool:
+    """Return whether a reconstructed result is redundant, because only a sibling result was lost.
 
     Args:
-        node: its home.
-        identity: of the object.
-        peer: who keeps it, if that is another node.
+        node: the object's owner node.
+        peer: the node that stores the new result, if it is not this one.
     """
-    entry = node.objects.entries.get(identity)
+    entry = node.objects.entries.get(object_id)
     if entry is None:
         return True
     is_lost = entry.outcome in (None, node.objects.copies_died_outcome)
     return not is_lost and peer not in entry.kept_at
 
 
-def _may_be_needed(node: NodeParts, identity: ObjectId) -> bool:
-    """Whether an object is at home here, and may lie elsewhere."""
+def _may_be_needed(node: NodeParts, object_id: ObjectId) -> bool:
+    """Return whether this node owns an object that could be lost with another node."""
     cluster = node.cluster
-    return cluster is not None and bool(cluster.members) and not node.objects.is_foreign(identity)
+    return cluster is not None and bool(cluster.members) and not node.objects.is_foreign(object_id)
 
 
-def _note(node: NodeParts, identity: ObjectId, workers: Iterable[WorkerState]) -> None:
+def _note(node: NodeParts, result_id: ObjectId, workers: Iterable[WorkerState]) -> None:
     reconstruction = node.objects.reconstruction
-    if identity in reconstruction.made_by:
+    if result_id in reconstruction.made_by:
         return
-    client, number = owner_of(identity), task_number_of(number_of(identity))
+    client, number = owner_of(result_id), task_number_of(number_of(result_id))
     for worker in workers:
         for work in worker.outstanding:
             if work.task_class.client == client and 0 <= number - work.first < work.count:
                 task = object_id(client, work.first)
                 batch = reconstruction.batches.get(task) or batch_of(task, work)
-                reconstruction.made(identity, batch, number - work.first)
+                reconstruction.made(result_id, batch, number - work.first)
                 return
 
 
 def batch_of(task: ObjectId, work: Range) -> Batch:
-    """Return what is to be known of a submitted batch, whose first task this is."""
+    """Return the lineage of a submitted batch. `task` is the id of its first task."""
     why_not = RUNS_ONCE if work.task_class.runs_once else "" if work.record >= 0 else BEYOND_CAP
     inputs = () if why_not else _inputs(work)
     job = job_of(work.shape.env)
@@ -127,7 +134,7 @@ def batch_of(task: ObjectId, work: Range) -> Batch:
 
 
 def _inputs(work: Range) -> list[tuple[ObjectId, ...]]:
-    """Return what each task of a batch can't run without."""
+    """Return the dependencies of each task of a batch."""
     if work.mode & 1:
         return [dependencies(work.payload)] * work.count
     calls: list[bytes] = msgpack.unpackb(work.payload)
@@ -135,32 +142,37 @@ def _inputs(work: Range) -> list[tuple[ObjectId, ...]]:
 
 
 def made_by_lease(
-    node: NodeParts, process: ProcessId, identity: ObjectId, class_number: int, arguments: bytes
+    node: NodeParts,
+    process: ProcessId,
+    object_id: ObjectId,
+    class_number: int,
+    arguments: bytes,
 ) -> None:
-    """LEASED_TASK: who has a lease of this worker had sent it a task, which made this.
+    """Handle LEASED_TASK: record a task that was sent directly to a leased worker.
 
-    No such task is in the lineage before one of its results can be lost.
+    Such a task bypasses the node, so it enters the lineage only once it has a result that can be
+    lost.
     """
-    client = owner_of(identity)
+    client = owner_of(object_id)
     task_class = node.scheduler.classes.get((client, class_number))
     if (
         task_class is None
         or not node.scheduler.leases.has(client, process)
-        or not _may_be_needed(node, identity)
-        or task_of(identity) in node.objects.reconstruction.origins
+        or not _may_be_needed(node, object_id)
+        or task_of(object_id) in node.objects.reconstruction.origins
     ):
         return
-    first, retries = task_number_of(number_of(identity)), task_class.spec.max_retries
+    first, retries = task_number_of(number_of(object_id)), task_class.spec.max_retries
     job = job_of(task_class.shape.env)
     row = [class_number, first, 1, 0, 1, 0, retries]
     work = Range(task_class, first, 1, 0, 1, 0, arguments, retries)
     work.record = node.catalog.tasks_submitted(job, client, [row], [arguments])
-    batch = batch_of(task_of(identity), work)
-    node.objects.reconstruction.made(identity, batch, 0)
+    batch = batch_of(task_of(object_id), work)
+    node.objects.reconstruction.made(object_id, batch, 0)
 
 
 def run_again(node: NodeParts, command: RunAgain) -> None:
-    """Put lost tasks in the queue once more."""
+    """Queue lost tasks for reconstruction."""
     batch: Batch = command.batch
     task_class, first = batch.task_class, batch.first
     numbers = range(first + command.low, first + command.high)
@@ -185,11 +197,11 @@ def run_again(node: NodeParts, command: RunAgain) -> None:
 
 
 def keep_lineage(node: NodeParts) -> None:
-    """A few times a second: keep what lineage needs, within its bounds.
+    """Keep the needed lineage within its limits. Call this a few times a second.
 
-    Records that a ledger's cap is about to cost are written anew. Where all that are needed have
-    more than half of the cap, the oldest are given up. And what is held for lineage alone has no
-    more bytes than the store's memory, and none that somebody else wants when the disk is full.
+    Needed records that the log is about to drop are appended again. If they exceed half of the
+    log's limit, the oldest are given up. Values that are pinned only for lineage may take as many
+    bytes as the store's memory, and none while the disk is full.
     """
     reconstruction, store = node.objects.reconstruction, node.store
     if not reconstruction.origins:
@@ -212,13 +224,13 @@ def keep_lineage(node: NodeParts) -> None:
 
 
 def _renew(node: NodeParts, job: str, old: dict[int, Batch]) -> None:
-    """Write records anew at the end of their ledger."""
+    """Append records again at the end of their log."""
     nbytes = 0
     while old and nbytes < _RENEWED_BYTES:
-        found = node.catalog.submissions(job, min(old))
-        nbytes += sum(map(len, found.values()))
-        if min(old) not in found:
+        records = node.catalog.submissions(job, min(old))
+        nbytes += sum(map(len, records.values()))
+        if min(old) not in records:
             node.objects.reconstruction.forget(old.pop(min(old)))
             continue
-        for position in sorted(old.keys() & found.keys()):
-            old.pop(position).position = node.catalog.renew(job, found[position])
+        for position in sorted(old.keys() & records.keys()):
+            old.pop(position).position = node.catalog.renew(job, records[position])

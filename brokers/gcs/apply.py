@@ -1,10 +1,8 @@
-"""What each command of the GCS does to the tables: one pure function a command.
+"""The handlers of the GCS commands: one pure function per command.
 
-What    A rule (state, fields, now) -> (result, writes) reads what the commands before it have left
-        and returns; whoever runs it makes the writes. The same commands in the same order give
-        the same results and writes anywhere: the time comes with the command, nothing is random.
-Never   reads a clock, draws a random number, keeps anything between two commands.
-Spec    docs/explanation/architecture.md, "The GCS and lineage".
+A handler, (state, fields, now) -> (result, writes), reads the tables as earlier commands left them,
+and its caller performs the writes. Handlers are deterministic: the time comes with the command, and
+they use no randomness and keep no state between commands.
 """
 
 from __future__ import annotations
@@ -36,12 +34,12 @@ from .apply_deaths import (
 from .records import ActorRecord, JobRecord, LeaseSettings, NodeRecord
 
 ANSWER_BYTES_MAX = 1 << 20
-"""Largest answer of a write, which is remembered, and of one page of a read."""
+"""The size limit for the result of a write, which is stored, and for one page of a read."""
 
 VOTERS_TABLE, VOTERS_KEY = "voters", b"group"
 """The row that holds the Raft configuration."""
 CHUNK_BYTES_MAX = 1 << 20
-"""Of the code of a function: what one message may carry without holding up those behind it."""
+"""The size of a chunk of function code: small enough not to delay the messages after it."""
 
 FUNCTION_CHUNKS_MAX = 100
 _READ_STEP = 64
@@ -49,7 +47,7 @@ _DROP_STEP = 8
 _LEASE_SETTINGS = ("settings", b"leases")
 """The table and the key of the cluster's LeaseSettings."""
 OF_GROUP = frozenset(("VOTER_ADD", "VOTER_REMOVE", "VOTERS_SET"))
-"""Commands that change who votes."""
+"""The commands that change the Raft configuration."""
 
 Rule = Callable[[State, Any, float], Applied]
 
@@ -72,33 +70,33 @@ def group_in(changes: Iterable[Change]) -> Group | None:
 
 
 def group_of(state: State) -> Group:
-    """Return who votes, and who follows."""
+    """Return the Raft configuration that is stored in the tables."""
     entry = state.get(VOTERS_TABLE, VOTERS_KEY)
     return Group() if entry is None else Group.unpack(entry.value)
 
 
 def _voter_add(state: State, fields: Any, _now: float) -> Applied:
     voter_id, address = fields
-    group = group_of(state)
-    votes = voter_id in group.voters
-    is_new = voter_id not in group.addresses
-    if group.addresses.get(voter_id) == address:
+    config = group_of(state)
+    is_voter = voter_id in config.voters
+    is_new = voter_id not in config.addresses
+    if config.addresses.get(voter_id) == address:
         return False, []
-    changed = group.with_member(Member(voter_id, address, votes=votes))
+    changed = config.with_member(Member(voter_id, address, votes=is_voter))
     return is_new, [Put(VOTERS_TABLE, VOTERS_KEY, changed.pack())]
 
 
 def _voter_remove(state: State, fields: Any, _now: float) -> Applied:
-    group = group_of(state)
-    if group.voters == {fields[0]}:
-        raise GcsError("the last voter stays: without it nothing could be written any more")
-    if fields[0] not in group.addresses:
+    config = group_of(state)
+    if config.voters == {fields[0]}:
+        raise GcsError("the last voter can't be removed: the GCS could no longer commit anything")
+    if fields[0] not in config.addresses:
         return False, []
-    return True, [Put(VOTERS_TABLE, VOTERS_KEY, group.without(fields[0]).pack())]
+    return True, [Put(VOTERS_TABLE, VOTERS_KEY, config.without(fields[0]).pack())]
 
 
 def _voters_set(state: State, fields: Any, _now: float) -> Applied:
-    """Make a change of the group that was worked out already, unless it is another one by now."""
+    """Replace the configuration, unless it has changed since the new one was computed."""
     before, after = fields
     if group_of(state).pack() != before:
         return False, []
@@ -111,33 +109,39 @@ def _leases_of(state: State) -> LeaseSettings:
 
 def _lease_settings(state: State, fields: Any, _now: float) -> Applied:
     """Store the settings that a head was started with; check those of any other node."""
-    given, is_head = fields
+    overrides, is_head = fields
     current = _leases_of(state)
-    wanted = replace(current, **given)
-    if wanted == current:
+    requested = replace(current, **overrides)
+    if requested == current:
         return False, []
     if not is_head:
         raise GcsError(
-            f"the cluster has lease_s={current.lease_s:g} and grace_s={current.grace_s:g}, and this"
-            f" node asks for lease_s={wanted.lease_s:g} and grace_s={wanted.grace_s:g}: leave both"
-            " out to use the cluster's values, or restart the head with the new values first"
+            f"the cluster has lease_s={current.lease_s:g} and grace_s={current.grace_s:g},"
+            f" and this node asks for lease_s={requested.lease_s:g} and"
+            f" grace_s={requested.grace_s:g}: leave both out to use the cluster's values,"
+            " or restart the head with the new values first"
         )
-    return True, [Put(*_LEASE_SETTINGS, wanted.pack())]
+    return True, [Put(*_LEASE_SETTINGS, requested.pack())]
 
 
 def _join(state: State, fields: Any, now: float) -> Applied:
     node_id, addresses, resources, labels, host, pid, role = fields
-    former = record_of(state, "nodes", node_id, NodeRecord)
-    if former is not None and former.role != role:
-        raise GcsError(f"{node_id.hex()} is the id of a {former.role}: a {role} can't take it")
+    previous = record_of(state, "nodes", node_id, NodeRecord)
+    if previous is not None and previous.role != role:
+        raise GcsError(f"{node_id.hex()} is the id of a {previous.role}: a {role} can't take it")
     addresses = dict(addresses)
-    own, clusters = bytes.fromhex(addresses.pop("cluster", "")), group_of(state).clusters
-    if own and not goes_on(clusters, [own]):
-        raise GcsError(foreign(clusters, [own]))
-    before = state.get(INCARNATIONS, node_id)
-    incarnation = 1 if before is None else int.from_bytes(before.value, "big") + 1
-    # A node that joins again without having died may still hold the lease it had.
-    leases = _leases_of(state) if former is None or former.state == "dead" else former
+    node_cluster_id, cluster_ids = (
+        bytes.fromhex(addresses.pop("cluster", "")),
+        group_of(state).clusters,
+    )
+    if node_cluster_id and not goes_on(cluster_ids, [node_cluster_id]):
+        raise GcsError(foreign(cluster_ids, [node_cluster_id]))
+    last_incarnation = state.get(INCARNATIONS, node_id)
+    incarnation = (
+        1 if last_incarnation is None else int.from_bytes(last_incarnation.value, "big") + 1
+    )
+    # A node that joins again without having died may still hold its earlier lease.
+    leases = _leases_of(state) if previous is None or previous.state == "dead" else previous
     record = NodeRecord(
         node_id=node_id,
         addresses=addresses,
@@ -148,7 +152,7 @@ def _join(state: State, fields: Any, now: float) -> Applied:
         started_at=now,
         incarnation=incarnation,
         role=role,
-        inherited=() if former is None or former.state == "dead" else former.inherited,
+        inherited=() if previous is None or previous.state == "dead" else previous.inherited,
         lease_s=leases.lease_s,
         grace_s=leases.grace_s,
     )
@@ -185,11 +189,11 @@ def _actor_register(state: State, fields: Any, _now: float) -> Applied:
         return None, []
     writes: list[Write] = [Put("actors", record.actor_id, record.pack())]
     if record.name:
-        place = name_key(record.namespace, record.name)
-        claim = state.get("names", place)
+        key = name_key(record.namespace, record.name)
+        claim = state.get("names", key)
         if claim is not None and claim.value != record.actor_id:
             return b"" if is_dead(state, claim.value) else claim.value, []
-        writes.append(Put("names", place, record.actor_id))
+        writes.append(Put("names", key, record.actor_id))
     return None, writes
 
 
@@ -200,7 +204,7 @@ def _actor_update(state: State, fields: Any, _now: float) -> Applied:
         raise GcsError(f"actor {actor_id.hex()} is not registered; register it first")
     if record.state == "dead":
         if changes.get("state") == "dead":
-            return "dead", []  # The first cause of death stands.
+            return "dead", []  # The first cause of death is kept.
         raise GcsError(f"actor {actor_id.hex()} is dead and cannot change any more")
     updated = replace(record, **changes)
     return updated.state, actor_writes(state, updated)
@@ -222,12 +226,12 @@ def _actor_lookup(state: State, fields: Any, _now: float) -> Applied:
 
 
 def _actor_list(state: State, fields: Any, _now: float) -> Applied:
-    wanted_state, job_id, limit, after = fields
+    state_filter, job_id, limit, after = fields
     page = _page_of(state, "actors", b"", limit, after)
     records = []
     for _, entry in page.entries:
         record = ActorRecord.unpack(entry.value)
-        if wanted_state in (None, record.state) and job_id in (None, record.job_id):
+        if state_filter in (None, record.state) and job_id in (None, record.job_id):
             records.append(entry.value)
     return [records, page.entries[-1][0] if page.more else None], []
 
@@ -237,20 +241,20 @@ def _actor_list(state: State, fields: Any, _now: float) -> Applied:
 
 def _name_claim(state: State, fields: Any, _now: float) -> Applied:
     namespace, name, holder = fields
-    place = name_key(namespace, name)
-    claim = state.get("names", place)
+    key = name_key(namespace, name)
+    claim = state.get("names", key)
     if claim is not None:
         return (None if claim.value == holder else claim.value), []
-    return None, [Put("names", place, holder)]
+    return None, [Put("names", key, holder)]
 
 
 def _name_release(state: State, fields: Any, _now: float) -> Applied:
     namespace, name, holder = fields
-    place = name_key(namespace, name)
-    claim = state.get("names", place)
+    key = name_key(namespace, name)
+    claim = state.get("names", key)
     if claim is None or claim.value != holder:
         return False, []
-    return True, [Delete("names", place)]
+    return True, [Delete("names", key)]
 
 
 def _name_lookup(state: State, fields: Any, _now: float) -> Applied:
@@ -278,14 +282,14 @@ def _job_start(state: State, fields: Any, _now: float) -> Applied:
 
 
 def _job_finish(state: State, fields: Any, _now: float) -> Applied:
-    job_id, how, ended_at, message = fields
+    job_id, final_state, ended_at, message = fields
     record = record_of(state, "jobs", job_id, JobRecord)
     if record is None:
         raise GcsError(f"job {job_id.hex()} is not known; start it first")
     if record.state != "running":
-        return record.state, []  # A job keeps its first end.
-    ended = replace(record, state=how, ended_at=ended_at, message=message)
-    return how, [Put("jobs", job_id, ended.pack())]
+        return record.state, []  # The first final state is kept.
+    ended = replace(record, state=final_state, ended_at=ended_at, message=message)
+    return final_state, [Put("jobs", job_id, ended.pack())]
 
 
 # ------------------------------------------------------------------------------------- functions
@@ -306,86 +310,98 @@ def _record_list(state: State, table: str, fields: Any) -> Applied:
 
 
 def _function_chunk(state: State, fields: Any, _now: float) -> Applied:
-    name, index, chunk = fields
+    function_id, index, chunk = fields
     if not 0 < index < FUNCTION_CHUNKS_MAX:
         raise GcsError(
             f"chunk {index} of a function is refused: chunks after the first are numbered from 1 "
             f"to {FUNCTION_CHUNKS_MAX - 1}; put the data into the object store and pass its ref"
         )
-    place = name + index.to_bytes(2, "big")
-    before = state.get("functions", place)
-    # What a function is made of never changes once it is there; before that, the last put counts.
-    if (before is not None and before.value == chunk) or state.get("functions", name):
+    key = function_id + index.to_bytes(2, "big")
+    existing = state.get("functions", key)
+    # The chunks of a finished function are immutable. Until then the last write wins.
+    if (existing is not None and existing.value == chunk) or state.get("functions", function_id):
         return False, []
-    writes: list[Write] = [Put("functions", place, chunk)]
-    if state.get("unfinished", name) is None:
-        writes.append(Put("unfinished", name, b""))
+    writes: list[Write] = [Put("functions", key, chunk)]
+    if state.get("unfinished", function_id) is None:
+        writes.append(Put("unfinished", function_id, b""))
     return True, writes
 
 
-def function_commands(name: bytes, code: bytes) -> list[tuple[str, tuple[Any, ...]]]:
-    """Return the commands that put the code of a function, by its hash: its first chunk last."""
-    chunks = [code[at : at + CHUNK_BYTES_MAX] for at in range(0, len(code), CHUNK_BYTES_MAX)]
+def function_commands(function_id: bytes, code: bytes) -> list[tuple[str, tuple[Any, ...]]]:
+    """Return the commands that store a function's code under its hash, the first chunk last."""
+    chunks = [
+        code[offset : offset + CHUNK_BYTES_MAX] for offset in range(0, len(code), CHUNK_BYTES_MAX)
+    ]
     return [
-        *(("FUNCTION_CHUNK", (name, index, chunk)) for index, chunk in enumerate(chunks[1:], 1)),
-        ("FUNCTION_PUT", (name, len(code), chunks[0] if chunks else b"")),
+        *(
+            ("FUNCTION_CHUNK", (function_id, index, chunk))
+            for index, chunk in enumerate(chunks[1:], 1)
+        ),
+        ("FUNCTION_PUT", (function_id, len(code), chunks[0] if chunks else b"")),
     ]
 
 
 def _function_put(state: State, fields: Any, _now: float) -> Applied:
-    """Make a function visible, once all its chunks are there and have the hash they should."""
-    name, code_bytes, first = fields
-    if state.get("functions", name) is not None:
+    """Make a function visible, provided that all its chunks are stored and match the hash."""
+    function_id, code_bytes, first_chunk = fields
+    if state.get("functions", function_id) is not None:
         return False, []
-    digest = blake2b(first, digest_size=16)
-    found = len(first)
+    digest = blake2b(first_chunk, digest_size=16)
+    stored_bytes = len(first_chunk)
     count = max(1, -(-code_bytes // CHUNK_BYTES_MAX))
     for index in range(1, min(count, FUNCTION_CHUNKS_MAX)):
-        entry = state.get("functions", name + index.to_bytes(2, "big"))
+        entry = state.get("functions", function_id + index.to_bytes(2, "big"))
         if entry is None:
-            raise GcsError(f"chunk {index} of function {name.hex()} is missing; put it first")
+            raise GcsError(
+                f"chunk {index} of function {function_id.hex()} is missing; put it first"
+            )
         digest.update(entry.value)
-        found += len(entry.value)
-    if found != code_bytes or digest.digest() != name:
+        stored_bytes += len(entry.value)
+    if stored_bytes != code_bytes or digest.digest() != function_id:
         raise GcsError(
-            f"{found} bytes of code do not have the hash {name.hex()} of {code_bytes} bytes; put "
-            "all its chunks again"
+            f"{stored_bytes} bytes of code do not have the hash {function_id.hex()} of"
+            f" {code_bytes} bytes; put all its chunks again"
         )
-    writes: list[Write] = [Put("functions", name, packb([1, code_bytes, first]))]
-    if state.get("unfinished", name) is not None:
-        places = [name + index.to_bytes(2, "big") for index in range(count, FUNCTION_CHUNKS_MAX)]
-        writes += [Delete("functions", place) for place in places]
-        writes.append(Delete("unfinished", name))
+    writes: list[Write] = [Put("functions", function_id, packb([1, code_bytes, first_chunk]))]
+    if state.get("unfinished", function_id) is not None:
+        extra_keys = [
+            function_id + index.to_bytes(2, "big") for index in range(count, FUNCTION_CHUNKS_MAX)
+        ]
+        writes += [Delete("functions", key) for key in extra_keys]
+        writes.append(Delete("unfinished", function_id))
     return True, writes
 
 
 def _function_drop(state: State, fields: Any, _now: float) -> Applied:
-    """Forget chunks whose function was never finished: who sent them has died.
+    """Delete the chunks of functions whose upload was never finished because the sender died.
 
-    Returns the fields to go on with, or None: some chunks at a time, as they are large.
+    Chunks are large, so one call deletes only a few. The result is the fields for the next call, or
+    None after the last.
     """
-    (names,) = fields
-    if state.get("unfinished", names[0]) is not None:
-        page = state.scan("functions", names[0], _DROP_STEP)
-        writes: list[Write] = [Delete("functions", place) for place, _entry in page.entries]
+    (function_ids,) = fields
+    if state.get("unfinished", function_ids[0]) is not None:
+        page = state.scan("functions", function_ids[0], _DROP_STEP)
+        writes: list[Write] = [Delete("functions", key) for key, _entry in page.entries]
         if page.more:
             return fields, writes
-        writes.append(Delete("unfinished", names[0]))
+        writes.append(Delete("unfinished", function_ids[0]))
     else:
         writes = []
-    return (names[1:],) if names[1:] else None, writes
+    return (function_ids[1:],) if function_ids[1:] else None, writes
 
 
 def _function_get(state: State, fields: Any, _now: float) -> Applied:
-    name, index = fields
-    entry = state.get("functions", name)
+    function_id, index = fields
+    entry = state.get("functions", function_id)
     if entry is None:
         return None, []
     _schema, code_bytes, chunk = unpackb(entry.value)
     if index:
-        part = state.get("functions", name + index.to_bytes(2, "big"))
+        part = state.get("functions", function_id + index.to_bytes(2, "big"))
         if part is None:
-            raise GcsError(f"function {name.hex()} of {code_bytes} bytes has no chunk {index}")
+            raise GcsError(
+                f"function {function_id.hex()} of {code_bytes} bytes has no chunk {index}"
+            )
         chunk = part.value
     return [code_bytes, chunk], []
 
@@ -394,20 +410,20 @@ def _function_exists(state: State, fields: Any, _now: float) -> Applied:
     return state.get("functions", fields[0]) is not None, []
 
 
-# ---------------------------------------------------------------------------- key-value and more
+# -- key-value table and transactions ------------------------------------------------------------
 
 
 def _kv_key(namespace: str, key: bytes) -> bytes:
     if "\0" in namespace:
-        raise GcsError("a namespace with a zero character is refused; leave it out")
+        raise GcsError("a namespace must not contain a zero character")
     return namespace.encode() + b"\0" + key
 
 
 def _kv_put(state: State, fields: Any, _now: float) -> Applied:
     namespace, key, value, overwrite = fields
-    place = _kv_key(namespace, key)
-    is_new = state.get("kv", place) is None
-    return is_new, [Put("kv", place, value)] if is_new or overwrite else []
+    full_key = _kv_key(namespace, key)
+    is_new = state.get("kv", full_key) is None
+    return is_new, [Put("kv", full_key, value)] if is_new or overwrite else []
 
 
 def _kv_get(state: State, fields: Any, _now: float) -> Applied:
@@ -420,20 +436,20 @@ def _kv_exists(state: State, fields: Any, _now: float) -> Applied:
 
 
 def _kv_delete(state: State, fields: Any, _now: float) -> Applied:
-    place = _kv_key(*fields)
-    if state.get("kv", place) is None:
+    full_key = _kv_key(*fields)
+    if state.get("kv", full_key) is None:
         return False, []
-    return True, [Delete("kv", place)]
+    return True, [Delete("kv", full_key)]
 
 
 def _kv_keys(state: State, fields: Any, _now: float) -> Applied:
     namespace, prefix, limit, after = fields
     skip = len(_kv_key(namespace, b""))
-    place = _kv_key(namespace, after) if after else b""
-    page = _page_of(state, "kv", _kv_key(namespace, prefix), limit, place)
+    cursor = _kv_key(namespace, after) if after else b""
+    page = _page_of(state, "kv", _kv_key(namespace, prefix), limit, cursor)
     keys = [key[skip:] for key, _ in page.entries]
     if page.more and not keys[-1]:
-        # To go on after the empty key would be to begin anew.
+        # The empty key can't serve as a cursor, because it means "from the start".
         page = _page_of(state, "kv", _kv_key(namespace, prefix), limit, page.entries[-1][0])
         keys += [key[skip:] for key, _ in page.entries]
     return [keys, keys[-1] if page.more else None], []
@@ -459,9 +475,9 @@ def _range(state: State, fields: Any, _now: float) -> Applied:
 
 
 def _page_of(state: State, table: str, prefix: bytes, limit: int, after: bytes) -> Snapshot:
-    """Return entries up to `limit` and up to the bytes of one answer, at least one.
+    """Return up to `limit` entries that fit into one reply, and at least one if any match.
 
-    The revision is that of the first step: watched from there, nothing is missed.
+    The revision is that of the first scan, so a watch from that revision misses no change.
     """
     entries: list[tuple[bytes, Entry]] = []
     size = 0
@@ -484,42 +500,44 @@ def _transact(state: State, fields: Any, _now: float) -> Applied:
     for branch in branches:
         if len({(table, key) for _kind, table, key, *_value in branch}) < len(branch):
             raise GcsError("a transaction that names one key twice is refused: merge the two")
-    holds = all([_holds(state, *row) for row in compare])  # A list: each of them is checked.
+    # A list, not a generator, so that every comparison is validated.
+    succeeded = all([_holds(state, *row) for row in compare])
     writes: list[Write] = []
-    found: list[list[Any] | None] = []
-    for kind, table, key, *value in branches[0 if holds else 1]:
+    rows: list[list[Any] | None] = []
+    for kind, table, key, *value in branches[0 if succeeded else 1]:
         if kind == "put":
             writes.append(Put(table, key, value[0]))
         elif kind == "delete":
             writes.append(Delete(table, key))
         else:
             entry = state.get(table, key)
-            found.append(None if entry is None else _row_of(entry))
-    if sum(len(item[0]) for item in found if item) > ANSWER_BYTES_MAX:
+            rows.append(None if entry is None else _row_of(entry))
+    if sum(len(item[0]) for item in rows if item) > ANSWER_BYTES_MAX:
         raise GcsError(
-            f"a transaction that reads more than {ANSWER_BYTES_MAX} bytes is refused: its answer "
-            "is kept until it has arrived; read large values with GET"
+            f"a transaction that reads more than {ANSWER_BYTES_MAX} bytes is refused,"
+            " because the GCS stores its result until it is acknowledged; read large"
+            " values with GET"
         )
-    return [holds, found], writes
+    return [succeeded, rows], writes
 
 
 _OPERANDS = {"exists": type(None), "missing": type(None), "value": bytes, "revision": int}
-"""What each comparison compares a key with: the bytes that it must hold, or the revision of its
-last change (0: the key is missing)."""
+"""The operand type of each comparison: the bytes that the key must hold, or the revision of its
+last change (0 if the key is missing)."""
 
 
-def _holds(state: State, table: str, key: bytes, how: str, operand: Any) -> bool:
-    if type(operand) is not _OPERANDS[how]:
+def _holds(state: State, table: str, key: bytes, comparison: str, operand: Any) -> bool:
+    if type(operand) is not _OPERANDS[comparison]:
         raise GcsError(
-            f"comparison {how!r} with {type(operand).__name__} is refused: say exists or missing "
-            "without operand, value with bytes or revision with int"
+            f"comparison {comparison!r} with {type(operand).__name__} is refused: use exists or"
+            " missing without an operand, value with bytes, or revision with an int"
         )
     entry = state.get(table, key)
-    if how == "revision":
+    if comparison == "revision":
         return bool((0 if entry is None else entry.modify_revision) == operand)
-    if how == "value":
+    if comparison == "value":
         return entry is not None and bool(entry.value == operand)
-    return (entry is not None) == (how == "exists")
+    return (entry is not None) == (comparison == "exists")
 
 
 RULES: dict[str, Rule] = {
@@ -566,4 +584,4 @@ RULES: dict[str, Rule] = {
     "GET": _get,
     "RANGE": _range,
 }
-"""The rule of each command that is about the tables, by its name."""
+"""The handler of each command that operates on the tables, by command name."""

@@ -1,8 +1,9 @@
-"""The ends of nodes, jobs and actors: what goes with each of them, and when it is forgotten.
+"""The command handlers that clean up after dead nodes, jobs, actors and sessions.
 
-What    Rules as those in apply.py, which has the others.
-Never   reads a clock, draws a random number, keeps anything between two commands.
-Spec    docs/explanation/architecture.md, "The GCS and lineage".
+They follow the same rules as the handlers in apply.py. The leader sends no Raft heartbeats while it
+evaluates a batch, so a large cleanup is split into slices of one log entry each. A node's death is
+committed first, together with a row that records the remaining work, so that the next leader can
+resume it.
 """
 
 from __future__ import annotations
@@ -18,73 +19,73 @@ from ..storage.store import Delete, Entry, Put, State, Write
 from .records import ActorRecord, JobRecord, NodeRecord, Record
 
 NODE_PREFIX_BYTES = 4
-"""So many bytes of a node's id begin the id of everything that was made on it."""
+"""The length of the prefix that a node's id shares with the id of everything created on it."""
 
 Applied = tuple[Any, list[Write]]
-"""What a rule returns: the result of a command, and what it writes."""
+"""The return value of a handler: the command's result and its writes."""
 
 RESTS = "rests"
-"""The table of what is left to do of the ends of nodes, by node and incarnation."""
+"""The table of unfinished cleanups after node deaths, keyed by node id and incarnation."""
 INCARNATION_BYTES = 8
 
 INCARNATIONS = "epochs"
-"""The table of them, apart from the nodes: one that outlives a node's record still fences what that
-node's former life sends."""
+"""The table of each node's last incarnation. It is separate from the node records so that it still
+fences an old incarnation after the node's record has been pruned."""
 
 SLICE_ROWS = 125
-"""So many rows are looked at for one entry of the log: that takes 3 ms of a CPU, and several times
-as long where others want it, too; who leads says nothing meanwhile. What is left is done with the
-next entry, whoever leads then."""
+"""The number of rows that one slice examines. This takes 3 ms of CPU time, and several times as
+long on a busy machine."""
 
 SLICE_BYTES = 256 << 10
-"""It ends earlier with the row that takes it beyond."""
+"""A slice also ends once it has read this many bytes."""
 
 _STEP = 50
 
 IN_SLICES = frozenset(("NAMES_FREE", "SESSION_END", "FUNCTION_DROP", "CODE_COLLECT"))
-"""Commands whose result is what to go on with, or None. Who begins to lead asks for them anew."""
+"""The commands whose result is the fields of the next slice, or None after the last. Their progress
+is not stored, so a new leader issues them again."""
 
 RecordT = TypeVar("RecordT", bound=Record)
 
 
-def record_of(state: State, table: str, key: bytes, kind: type[RecordT]) -> RecordT | None:
-    """Return what is known of a node, job or actor, or None."""
+def record_of(state: State, table: str, key: bytes, record_class: type[RecordT]) -> RecordT | None:
+    """Return the stored record of a node, job or actor, or None."""
     entry = state.get(table, key)
-    return None if entry is None else kind.unpack(entry.value)
+    return None if entry is None else record_class.unpack(entry.value)
 
 
 def name_key(namespace: str, name: str) -> bytes:
-    """Return the key of a name; the zero byte keeps ("a", "bc") apart from ("ab", "c")."""
+    """Return the key of a name. The zero byte distinguishes ("a", "bc") from ("ab", "c")."""
     if "\0" in namespace or "\0" in name:
-        raise GcsError("a name or namespace with a zero character is refused; leave it out")
+        raise GcsError("a name or namespace must not contain a zero character")
     return namespace.encode() + b"\0" + name.encode()
 
 
 def names_free(state: State, fields: Any, _now: float) -> Applied:
-    """Free the names of dead actors of some homes, whose leases are over by now: a part of them.
+    """Free one slice of the names of dead actors whose owner nodes' leases have expired.
 
-    Returns the fields to go on with, None where no name is left.
+    The result is the fields of the next slice, or None after the last.
     """
-    homes, after = fields
-    wanted, began_at = set(homes), dict[bytes, int]()
+    prefixes, after = fields
+    prefix_set, joined_at = set(prefixes), dict[bytes, int]()
     page = state.scan("names", limit=SLICE_ROWS, after=after)
     writes: list[Write] = []
-    for place, entry in page.entries:
-        home = entry.value[:NODE_PREFIX_BYTES]
-        actor = state.get("actors", entry.value) if home in wanted else None
+    for key, entry in page.entries:
+        owner_prefix = entry.value[:NODE_PREFIX_BYTES]
+        actor = state.get("actors", entry.value) if owner_prefix in prefix_set else None
         if actor is None or ActorRecord.field_of(actor.value, "state") != "dead":
             continue
-        if home not in began_at:
-            began_at[home] = _began_at(state, home)
-        # A life that goes on frees the names of its own actors.
-        if not actor.create_revision > began_at[home] > 0:
-            writes.append(Delete("names", place))
-    return (homes, page.entries[-1][0]) if page.more else None, writes
+        if owner_prefix not in joined_at:
+            joined_at[owner_prefix] = _began_at(state, owner_prefix)
+        # If the node has joined again, its new incarnation frees the names of its own actors.
+        if not actor.create_revision > joined_at[owner_prefix] > 0:
+            writes.append(Delete("names", key))
+    return (prefixes, page.entries[-1][0]) if page.more else None, writes
 
 
-def _began_at(state: State, home: bytes) -> int:
-    """Return the revision at which the life began that a node has now, 0 where it has none."""
-    for node_id, entry in state.scan("nodes", home).entries:
+def _began_at(state: State, owner_prefix: bytes) -> int:
+    """Return the revision at which a node's current incarnation joined, or 0 if it is dead."""
+    for node_id, entry in state.scan("nodes", owner_prefix).entries:
         if NodeRecord.field_of(entry.value, "state") == "alive":
             joined = state.get(INCARNATIONS, node_id)
             return 0 if joined is None else joined.modify_revision
@@ -92,25 +93,25 @@ def _began_at(state: State, home: bytes) -> int:
 
 
 def is_dead(state: State, actor_id: bytes) -> bool:
-    """Return whether an actor is known, and dead."""
+    """Return whether an actor is registered and dead."""
     entry = state.get("actors", actor_id)
     return entry is not None and ActorRecord.field_of(entry.value, "state") == "dead"
 
 
 def homes_of(state: State, node_id: bytes) -> list[bytes]:
-    """Return how the ids begin whose books a node has, or had."""
+    """Return a node's id prefix and the prefixes of the nodes that it has taken over."""
     node = record_of(state, "nodes", node_id, NodeRecord)
     inherited = () if node is None else node.inherited
-    # A home that was back, and is dead again, was inherited twice.
+    # A prefix appears twice if its node rejoined and died again.
     return [*dict.fromkeys((node_id[:NODE_PREFIX_BYTES], *inherited))]
 
 
 @dataclass(frozen=True, slots=True)
 class _Rest:
-    """What is left to do of the end of a node.
+    """The remaining cleanup after a node's death.
 
-    `places` are tables, and how the keys begin there; `after` is the last key that was looked at in
-    the first of them.
+    `ranges` holds the (table, key prefix) pairs still to scan, and `after` is the last key that was
+    examined in the first of them.
     """
 
     successor: bytes
@@ -120,99 +121,112 @@ class _Rest:
     after: bytes = b""
 
     def pack(self) -> bytes:
-        places = [*map(list, self.places)]
-        return packb((1, self.successor, self.cause, self.ended_at, places, self.after))
+        ranges = [*map(list, self.places)]
+        return packb((1, self.successor, self.cause, self.ended_at, ranges, self.after))
 
     @classmethod
     def unpack(cls, packed: bytes) -> _Rest:
-        _schema, successor, cause, ended_at, places, after = unpackb(packed)
-        return cls(successor, cause, ended_at, [(table, prefix) for table, prefix in places], after)
+        _schema, successor, cause, ended_at, ranges, after = unpackb(packed)
+        return cls(successor, cause, ended_at, [(table, prefix) for table, prefix in ranges], after)
 
 
 def end_of_node(state: State, node_id: bytes, incarnation: int, cause: str, now: float) -> Applied:
-    """Mark one life of a node dead, and with it the actors and jobs that had their home there.
+    """Mark one incarnation of a node dead, together with the actors and jobs that it owns.
 
-    Actors that outlive it are left to its successor, which says what becomes of them.
+    Actors that outlive their owner node pass to its successor, which decides what happens to them.
+    The successor is written in the same commit as the death, so every node learns of both at once.
 
-    Where there are many, the rest is left for node_ends(), and a row says so. Names stay taken
-    until NAMES_FREE: the node may live, and not know of this yet. The successor is written with the
-    death, so that whoever hears of one knows the other.
+    Work beyond one slice is recorded for continue_node_cleanup(). The actors' names stay taken
+    until NAMES_FREE, because the node may still be running and unaware of its death.
     """
     node = record_of(state, "nodes", node_id, NodeRecord)
     if node is None or node.state == "dead" or node.incarnation != incarnation:
         return False, []
-    heir = record_of(state, "nodes", node.successor, NodeRecord) if node.successor else None
-    successor = b"" if heir is None or heir.state == "dead" else heir.node_id
+    successor_record = (
+        record_of(state, "nodes", node.successor, NodeRecord) if node.successor else None
+    )
+    successor = (
+        b""
+        if successor_record is None or successor_record.state == "dead"
+        else successor_record.node_id
+    )
     ended = replace(node, state="dead", successor=successor)
     writes: list[Write] = [Put("nodes", node_id, ended.pack())]
-    home = node_id[:NODE_PREFIX_BYTES]
-    places = [("actors", each) for each in homes_of(state, node_id)]
-    places += [("jobs", home), ("cluster", job_place(home))]
-    part = _Part(state, node_id, _Rest(successor, cause, now, places))
-    writes += part.writes
-    if heir is not None:
-        # Where not all were looked at some may live on.
-        left = [] if part.rest is None else part.rest.places
-        inherited = part.live_on | {prefix for table, prefix in left if table == "actors"}
+    owner_prefix = node_id[:NODE_PREFIX_BYTES]
+    ranges = [("actors", owned) for owned in homes_of(state, node_id)]
+    ranges += [("jobs", owner_prefix), ("cluster", job_place(owner_prefix))]
+    first_slice = _Part(state, node_id, _Rest(successor, cause, now, ranges))
+    writes += first_slice.writes
+    if successor_record is not None:
+        # The ranges that are not scanned yet may also contain surviving actors.
+        unscanned = [] if first_slice.rest is None else first_slice.rest.places
+        inherited = first_slice.live_on | {
+            prefix for table, prefix in unscanned if table == "actors"
+        }
         if inherited:
-            heir = replace(heir, inherited=[*heir.inherited, *sorted(inherited)])
-            writes.append(Put("nodes", successor, heir.pack()))
-    if part.rest is not None:
-        life = incarnation.to_bytes(INCARNATION_BYTES, "big")
-        writes.append(Put(RESTS, node_id + life, part.rest.pack()))
+            successor_record = replace(
+                successor_record, inherited=[*successor_record.inherited, *sorted(inherited)]
+            )
+            writes.append(Put("nodes", successor, successor_record.pack()))
+    if first_slice.rest is not None:
+        incarnation_key = incarnation.to_bytes(INCARNATION_BYTES, "big")
+        writes.append(Put(RESTS, node_id + incarnation_key, first_slice.rest.pack()))
     return True, writes
 
 
 def node_ends(state: State, _fields: Any, _now: float) -> Applied:
-    """Do the next part of what the ends of nodes have left, in the order of their deaths."""
-    rests = state.scan(RESTS).entries
-    if not rests:
+    """Run the next slice of the cleanup after the earliest node death."""
+    cleanups = state.scan(RESTS).entries
+    if not cleanups:
         return None, []
-    key, entry = min(rests, key=lambda row: (row[1].create_revision, row[0]))
+    key, entry = min(cleanups, key=lambda row: (row[1].create_revision, row[0]))
     node_id = key[:-INCARNATION_BYTES]
-    part = _Part(state, node_id, _Rest.unpack(entry.value), entry.create_revision)
-    left = Delete(RESTS, key) if part.rest is None else Put(RESTS, key, part.rest.pack())
-    return None, [*part.writes, left]
+    next_slice = _Part(state, node_id, _Rest.unpack(entry.value), entry.create_revision)
+    progress = (
+        Delete(RESTS, key) if next_slice.rest is None else Put(RESTS, key, next_slice.rest.pack())
+    )
+    return None, [*next_slice.writes, progress]
 
 
 class _Part:
-    """So much of the end of a node as one entry of the log may take.
+    """One slice of the cleanup after a node's death, sized for one log entry.
 
     Args:
-        state: the tables.
-        node: whose end it is.
-        rest: what is to be done.
-        death: the revision of the death, where that is not under way: what was changed since is the
-            successor's, or of a later life.
+        node: the dead node's id.
+        cleanup: the remaining work.
+        death_revision: the revision of the death, or None if it is part of this commit. Rows that
+            changed after it belong to the successor or to a later incarnation.
     """
 
-    def __init__(self, state: State, node: bytes, rest: _Rest, death: int | None = None) -> None:
+    def __init__(
+        self, state: State, node: bytes, cleanup: _Rest, death_revision: int | None = None
+    ) -> None:
         self._state = state
         self._node = node
-        self._of = rest
-        self._death = death
-        self._heirs = set() if death is None else self._successors(rest.successor)
+        self._of = cleanup
+        self._death = death_revision
+        self._heirs = set() if death_revision is None else self._successors(cleanup.successor)
         self.writes: list[Write] = []
         self.live_on: set[bytes] = set()
-        """Homes of which some actors do."""
+        """The id prefixes that have surviving actors."""
         self.rest: _Rest | None = None
-        """What is left."""
+        """The work that remains after this slice."""
         self._run()
 
     def _successors(self, node_id: bytes) -> set[bytes]:
-        """Return who has taken over since, one after the other."""
-        found: set[bytes] = set()
-        while node_id and node_id not in found:
-            found.add(node_id)
+        """Return the chain of successors that starts with this node."""
+        chain: set[bytes] = set()
+        while node_id and node_id not in chain:
+            chain.add(node_id)
             node = record_of(self._state, "nodes", node_id, NodeRecord)
             node_id = b"" if node is None or node.state != "dead" else node.successor
-        return found
+        return chain
 
     def _run(self) -> None:
-        places, after = list(self._of.places), self._of.after
+        ranges, after = list(self._of.places), self._of.after
         rows = nbytes = 0
-        while places and rows < SLICE_ROWS and nbytes < SLICE_BYTES:
-            table, prefix = places[0]
+        while ranges and rows < SLICE_ROWS and nbytes < SLICE_BYTES:
+            table, prefix = ranges[0]
             page = self._state.scan(table, prefix, min(_STEP, SLICE_ROWS - rows), after=after)
             for key, entry in page.entries:
                 nbytes += len(entry.value)
@@ -220,13 +234,13 @@ class _Part:
             rows += max(1, len(page.entries))
             after = page.entries[-1][0] if page.more else b""
             if not page.more:
-                places.pop(0)
-        if places:
-            self.rest = replace(self._of, places=places, after=after)
+                ranges.pop(0)
+        if ranges:
+            self.rest = replace(self._of, places=ranges, after=after)
 
-    def _end(self, table: str, key: bytes, entry: Entry, home: bytes) -> None:
+    def _end(self, table: str, key: bytes, entry: Entry, owner_prefix: bytes) -> None:
         if table == "actors":
-            self._end_actor(key, entry, home)
+            self._end_actor(key, entry, owner_prefix)
         elif self._death is not None and entry.modify_revision > self._death:
             return
         elif table == "cluster":
@@ -236,44 +250,44 @@ class _Part:
             failed = replace(job, state="failed", ended_at=ended_at, message=cause)
             self.writes.append(Put(table, key, failed.pack()))
 
-    def _end_actor(self, key: bytes, entry: Entry, home: bytes) -> None:
+    def _end_actor(self, key: bytes, entry: Entry, owner_prefix: bytes) -> None:
         actor = ActorRecord.unpack(entry.value)
         is_later = self._death is not None and entry.create_revision > self._death
-        if actor.state == "dead" or is_later or not self._has_books(actor, home):
+        if actor.state == "dead" or is_later or not self._has_books(actor, owner_prefix):
             return
-        keeper = self._of.successor
+        successor = self._of.successor
         if actor.node_id in self._heirs:
-            self.writes.append(Put("actors", key, replace(actor, keeper=keeper).pack()))
-        elif keeper and actor.outlives_home and actor.restarts_left:
-            self.live_on.add(home)
-            kept = replace(actor, state="restarting", keeper=keeper)
-            self.writes.append(Put("actors", key, kept.pack()))
+            self.writes.append(Put("actors", key, replace(actor, keeper=successor).pack()))
+        elif successor and actor.outlives_home and actor.restarts_left:
+            self.live_on.add(owner_prefix)
+            surviving = replace(actor, state="restarting", keeper=successor)
+            self.writes.append(Put("actors", key, surviving.pack()))
         else:
             dead = replace(actor, state="dead", death_cause=self._of.cause)
             self.writes += actor_writes(self._state, dead, keeps_name=True)
 
-    def _has_books(self, actor: ActorRecord, home: bytes) -> bool:
-        """Return whether an actor ends with this node, and not with another one.
+    def _has_books(self, actor: ActorRecord, owner_prefix: bytes) -> bool:
+        """Return whether the dead node, and not another one, manages this actor.
 
-        Where a home is back after its death, its former actors are its successor's, and the others
-        its own.
+        If a node rejoins after its death, its earlier actors stay with its successor, and it
+        manages only the new ones.
         """
         if actor.keeper:
             return actor.keeper == self._node
-        return self._node.startswith(home) or not _began_at(self._state, home)
+        return self._node.startswith(owner_prefix) or not _began_at(self._state, owner_prefix)
 
 
 def job_place(job_id: bytes) -> bytes:
-    """Return where in the table "cluster" it is kept what workers of a job must know of it.
+    """Return the key, in the table "cluster", of the data that a job's workers need.
 
     Args:
-        job_id: the whole of it, or its first bytes for those of a node.
+        job_id: the job's id, or a node's id prefix to get the key prefix of all its jobs.
     """
     return b"job\0" + job_id
 
 
 def prune(state: State, fields: Any, _now: float) -> Applied:
-    """Forget rows that ended long ago, where nobody has changed them since they were chosen."""
+    """Delete old rows, except those that have changed since gc.py selected them."""
     table, rows = fields
     writes: list[Write] = []
     for key, revision in rows:
@@ -281,7 +295,7 @@ def prune(state: State, fields: Any, _now: float) -> Applied:
         if entry is None or entry.modify_revision != revision:
             continue
         if table == "actors" and _holds_name(state, ActorRecord.unpack(entry.value)):
-            continue  # names_free() frees only the names of actors that it knows to be dead.
+            continue  # free_names() frees a name only if it finds the dead actor's record.
         writes.append(Delete(table, key))
         if table == "nodes" and NodeRecord.unpack(entry.value).role != Role.NODE:
             writes.append(Delete(INCARNATIONS, key))  # A driver's node never joins again.
@@ -294,21 +308,21 @@ def _holds_name(state: State, actor: ActorRecord) -> bool:
 
 
 def session_end(state: State, fields: Any, _now: float) -> Applied:
-    """Forget what was answered in some sessions; returns the fields to go on with, or None."""
+    """Delete the stored replies of sessions. Return the fields of the next slice, or None."""
     (sessions,) = fields
     writes: list[Write] = []
-    for place, session in enumerate(sessions):
+    for position, session in enumerate(sessions):
         if len(writes) >= SLICE_ROWS:
-            return (sessions[place:],), writes
+            return (sessions[position:],), writes
         page = state.scan("answers", session, SLICE_ROWS)
         writes += [Delete("answers", key) for key, _entry in page.entries]
         if page.more:
-            return (sessions[place:],), writes
+            return (sessions[position:],), writes
     return None, writes
 
 
 def actor_writes(state: State, record: ActorRecord, *, keeps_name: bool = False) -> list[Write]:
-    """Return what it takes to keep an actor's record; death frees its name."""
+    """Return the writes that store an actor's record and, if the actor is dead, free its name."""
     writes: list[Write] = [Put("actors", record.actor_id, record.pack())]
     if record.state == "dead" and not keeps_name and _holds_name(state, record):
         writes.append(Delete("names", name_key(record.namespace, record.name)))

@@ -1,9 +1,10 @@
-"""The tables for a backup, in parts, while others write to them.
+"""Reads a consistent backup of the GCS tables in parts, without blocking writers.
 
-What    First come all rows, page by page, then what was changed since the first page: put over the
-        rows, that makes them the tables as of one revision. Each part says how to ask for the next
-        one, so that nobody keeps anything between two, and another leader can go on.
-Never   has who votes, and who may join: these are of the cluster that is there.
+The first parts hold all rows. The last parts hold the changes made since the first part was read.
+Applied to the rows, they give the tables as of one revision. Each part comes with a cursor for the
+next one, so the GCS keeps no state between parts and a new leader can continue.
+
+A backup omits the Raft configuration and the authorized keys, which belong to the running cluster.
 """
 
 from __future__ import annotations
@@ -24,22 +25,22 @@ _CHANGES = "changes"
 _PART_BYTES = 512 << 10
 
 
-def next_part(store: Copied, place: bytes) -> list[bytes]:
-    """Return [where the next part begins, this part]; b"" as the first one: it was the last.
+def next_part(store: Copied, cursor: bytes) -> list[bytes]:
+    """Return [the next cursor, this part]. The cursor is b"" after the last part.
 
     Args:
-        store: the tables.
-        place: b"" for the first part.
+        cursor: the cursor from the previous call, or b"" for the first part.
 
     Raises:
-        GcsCompactedError: so much was changed meanwhile that it has to begin anew.
+        GcsCompactedError: the history no longer has all changes since the first part, so the backup
+            must start again.
     """
     names = sorted(store.names() - LEFT_OUT)
-    since, table, after = unpackb(place) if place else (store.revision, "", b"")
+    since, table, after = unpackb(cursor) if cursor else (store.revision, "", b"")
     if table is not None:
-        rows, left, after = page_of(store, [name for name in names if name >= table], after)
-        following = (since, left[0] if left else None, after)
-        return [packb(following), packb((_ROWS, rows))]
+        rows, remaining, after = page_of(store, [name for name in names if name >= table], after)
+        next_cursor = (since, remaining[0] if remaining else None, after)
+        return [packb(next_cursor), packb((_ROWS, rows))]
     part: list[Change] = []
     size = 0
     for revision, changes in groupby(store.changes_since(since), lambda change: change.revision):
@@ -54,19 +55,19 @@ def next_part(store: Copied, place: bytes) -> list[bytes]:
 
 
 def rows_in(parts: Iterable[bytes]) -> list[Row]:
-    """Return the rows that the parts of a backup leave.
+    """Return the rows that result from the parts of a backup.
 
     Raises:
-        GcsError: it has parts that this release does not know.
+        GcsError: a part is of a kind that this release does not know.
     """
-    tables = IncomingTables()
+    receiver = IncomingTables()
     changes: list[Change] = []
     for number, part in enumerate(parts):
         kind, rows = unpackb(part)
         if kind == _ROWS:
-            tables.take(number, rows)
+            receiver.take(number, rows)
         elif kind == _CHANGES:
             changes += rows
         else:
             raise GcsError(f"the backup has a part {kind!r}, which this release does not know")
-    return tables.finish(changes)
+    return receiver.finish(changes)

@@ -1,13 +1,12 @@
-"""The commands of the GCS, in one table.
+"""The table of GCS commands, and the validation of their fields.
 
-What    A row has a command's name, its fields with a check of each, its rule (apply.py), and what
-        it gives.
-            write     changes tables; numbered in its session, happens exactly once
-            read      changes nothing; numbered, happens at least once
-            soft      about the connection: not numbered, never repeated by the GCS
-            internal  made by the replica itself; refused from outside
-Never   reads a clock, draws a random number, keeps anything between two commands.
-Spec    docs/explanation/architecture.md, "The GCS and lineage".
+Each command has a name, a validator for each field, a handler in apply.py, a description and one of
+four effects:
+
+    write     changes the tables; has a sequence number in its session and runs exactly once
+    read      changes nothing; has a sequence number and runs at least once
+    soft      sets state that is kept only in memory; has no sequence number or deduplication
+    internal  is issued by the leader itself; is refused if a client sends it
 """
 
 from __future__ import annotations
@@ -33,10 +32,11 @@ from .records import ActorRecord, JobRecord
 from .wire import SESSION_BYTES, Check
 
 OPEN_TABLES = frozenset(("kv", "groups", "ledgers", "checkpoints", "cluster"))
-"""Tables that TRANSACT may write; the typed ones have commands that keep their rules."""
+"""The tables that TRANSACT may write. Typed tables have dedicated commands that keep their
+invariants."""
 
 KEYS_TABLE = "keys"
-"""Has the list of the cluster's keys: permissions.py says who reads and who writes it."""
+"""The table of the cluster's authorized keys. permissions.py restricts access to it."""
 
 TYPED_TABLES = frozenset(("nodes", "jobs", "actors", "names", "functions"))
 PAGE_LEN_MAX = 1000
@@ -45,7 +45,7 @@ Effect = Literal["write", "read", "soft", "internal"]
 
 
 class Command(NamedTuple):
-    """One command: the name of its row, and its fields."""
+    """One invocation of a command."""
 
     name: str
     fields: tuple[Any, ...] = ()
@@ -64,7 +64,7 @@ class VoterStatus(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One row of the table of commands."""
+    """The definition of a command."""
 
     name: str
     effect: Effect
@@ -72,52 +72,52 @@ class Row:
     rule: Rule | None
     text: str
     checks: tuple[Check, ...] = field(init=False)
-    """Those of the fields, in their order."""
+    """The validators of the fields, in order."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "checks", tuple(self.fields.values()))
 
 
 def check_command(command: Command) -> Row:
-    """Return the row of a command whose fields are what they must be.
+    """Validate a command's fields and return its definition.
 
     Raises:
-        RemoteProtocolError: there is no such command, or a field is malformed.
+        RemoteProtocolError: the command is unknown, or a field is malformed.
     """
     name, fields = command
-    row = COMMANDS.get(name)
-    if row is None:
+    spec = COMMANDS.get(name)
+    if spec is None:
         raise RemoteProtocolError(f"the GCS has no command {name!r}")
-    checks = row.checks
+    checks = spec.checks
     if len(fields) != len(checks):
         raise RemoteProtocolError(
-            f"{name} takes the fields {', '.join(row.fields) or 'none'}; {len(fields)} were given"
+            f"{name} takes the fields {', '.join(spec.fields) or 'none'}; {len(fields)} were given"
         )
-    for place, value in enumerate(fields):
-        if not checks[place](value):
-            wrong = tuple(row.fields)[place]
-            raise RemoteProtocolError(f"{name} with a malformed field {wrong!r}")
-    return row
+    for position, value in enumerate(fields):
+        if not checks[position](value):
+            field_name = tuple(spec.fields)[position]
+            raise RemoteProtocolError(f"{name} with a malformed field {field_name!r}")
+    return spec
 
 
 def apply(state: State, command: Command, now: float) -> Applied:
-    """Return (result, writes) of a command that was checked.
+    """Evaluate a validated command and return (result, writes).
 
     Args:
-        state: the tables as the commands before this one have left them.
-        command: of a row with a rule.
-        now: wall-clock time that came with the command, in seconds.
+        state: the tables as earlier commands left them.
+        command: a command that has a handler.
+        now: the wall-clock time of the command, in seconds.
 
     Raises:
-        GcsError: the command is refused, and writes nothing.
+        GcsError: the command is refused and writes nothing.
     """
-    rule = COMMANDS[command.name].rule
-    if rule is None:
-        raise GcsError(f"{command.name} is no command on the tables")
-    return rule(state, command.fields, now)
+    handler = COMMANDS[command.name].rule
+    if handler is None:
+        raise GcsError(f"{command.name} does not operate on the tables")
+    return handler(state, command.fields, now)
 
 
-# ---------------------------------------------------------------------------------------- checks
+# -- validators ----------------------------------------------------------------------------------
 
 
 def _bytes(value: Any) -> bool:
@@ -145,7 +145,7 @@ def _object(value: Any) -> bool:
 
 
 def _short(value: Any) -> bool:
-    """A key or the beginning of one, as short as tables allow."""
+    """Accept a key or key prefix within the length limit of the tables."""
     return type(value) is bytes and len(value) <= Entry.KEY_BYTES_MAX
 
 
@@ -204,21 +204,21 @@ def _or_none(check: Check) -> Check:
 
 
 def _dict_of(key: Check, value: Check) -> Check:
-    return lambda found: (
-        type(found) is dict and all(key(name) and value(entry) for name, entry in found.items())
+    return lambda mapping: (
+        type(mapping) is dict and all(key(name) and value(entry) for name, entry in mapping.items())
     )
 
 
 def _plain(value: Any) -> bool:
-    """Plain msgpack types, names of strings, small: what an operator wants to see."""
+    """Accept a small msgpack map with string keys, meant for display to an operator."""
     return type(value) is dict and all(map(_text, value)) and len(packb(value)) <= 64 << 10
 
 
 def _some_of(checks: Mapping[str, Check], required: frozenset[str]) -> Check:
-    return lambda found: (
-        type(found) is dict
-        and required <= found.keys()
-        and all(name in checks and checks[name](value) for name, value in found.items())
+    return lambda mapping: (
+        type(mapping) is dict
+        and required <= mapping.keys()
+        and all(name in checks and checks[name](value) for name, value in mapping.items())
     )
 
 
@@ -352,55 +352,100 @@ _TRANSACTION: dict[str, Check] = {
 }
 
 _ROWS: tuple[tuple[str, Effect, Mapping[str, Check], str], ...] = (
-    ("SESSION_OPEN", "write", {"client": _text}, "begins a session: its command 1"),
-    ("NOOP", "write", {}, "takes the place of a command that was given up"),
-    ("REFUSED", "write", {"why": _text}, "takes the place of one that its sender may not ask for"),
-    ("LEASE_SETTINGS", "write", _LEASES, "whether they changed; only a head changes them"),
-    ("JOIN", "write", _NODE, "a node is there; its new incarnation, which binds the session"),
-    ("LEAVE", "write", _OWN, "a node ends in order; whether it was alive"),
-    ("SUCCESSOR", "write", _HEIR, "who is to have its books when it is dead; whether it lives"),
-    ("NODE_DIED", "internal", {**_OWN, "cause": _text}, "its lease or its connection has ended"),
-    ("NODE_ENDS", "internal", {}, "a part of what the ends of nodes have left to do"),
-    ("NAMES_FREE", "internal", _HOMES, "of dead actors of dead nodes, some at a time"),
-    ("PRUNE", "internal", _OLD, "forgets nodes, jobs or actors that ended long ago"),
-    ("SESSION_END", "internal", {"sessions": _sessions}, "they were silent for too long"),
-    ("ACTOR_REGISTER", "write", _ACTOR, "None, or who has its name: an id, or b'': for a moment"),
-    ("ACTOR_UPDATE", "write", _CHANGE, "the state; death releases the name"),
-    ("ACTOR_END", "write", _END, "whether it was alive; its name can be kept for NAME_RELEASE"),
+    ("SESSION_OPEN", "write", {"client": _text}, "opens a session; must be its first command"),
+    ("NOOP", "write", {}, "replaces a command that the client abandoned"),
+    ("REFUSED", "write", {"why": _text}, "replaces a command that its sender may not issue"),
+    (
+        "LEASE_SETTINGS",
+        "write",
+        _LEASES,
+        "whether the settings changed; only a head may change them",
+    ),
+    ("JOIN", "write", _NODE, "registers a node and binds the session to it; its new incarnation"),
+    ("LEAVE", "write", _OWN, "a node shuts down cleanly; whether it was alive"),
+    (
+        "SUCCESSOR",
+        "write",
+        _HEIR,
+        "names the node that takes over on failover; whether the sender is alive",
+    ),
+    (
+        "NODE_DIED",
+        "internal",
+        {**_OWN, "cause": _text},
+        "a node's lease expired or its connection broke",
+    ),
+    ("NODE_ENDS", "internal", {}, "runs one slice of the cleanup after node deaths"),
+    ("NAMES_FREE", "internal", _HOMES, "frees one slice of the names of dead nodes' dead actors"),
+    ("PRUNE", "internal", _OLD, "deletes the rows of nodes, jobs or actors that ended long ago"),
+    (
+        "SESSION_END",
+        "internal",
+        {"sessions": _sessions},
+        "deletes sessions that were idle for too long",
+    ),
+    (
+        "ACTOR_REGISTER",
+        "write",
+        _ACTOR,
+        "None, or the id of the name's holder, or b'' if it is free soon",
+    ),
+    ("ACTOR_UPDATE", "write", _CHANGE, "the new state; death releases the name"),
+    ("ACTOR_END", "write", _END, "whether it was alive; may keep the name until NAME_RELEASE"),
     ("ACTOR_LOOKUP", "read", {"actor_id": _object}, "a packed record or None"),
-    ("ACTOR_LIST", "read", _ACTORS, "[packed records, where to go on or None]"),
+    ("ACTOR_LIST", "read", _ACTORS, "[packed records, next cursor or None]"),
     ("JOB_START", "write", _JOB, "whether the job is new"),
-    ("JOB_FINISH", "write", _JOB_END, "the state; the first end stands"),
-    ("JOB_LIST", "read", _PAGED, "[packed records, where to go on or None]"),
-    ("NODE_LIST", "read", _PAGED, "[packed records, where to go on or None]"),
+    ("JOB_FINISH", "write", _JOB_END, "the job's final state; the first one is kept"),
+    ("JOB_LIST", "read", _PAGED, "[packed records, next cursor or None]"),
+    ("NODE_LIST", "read", _PAGED, "[packed records, next cursor or None]"),
     ("FUNCTION_CHUNK", "write", _CHUNK, "a chunk after the first; whether it is new"),
     ("FUNCTION_PUT", "write", _FUNCTION, "the first chunk, sent last; whether it is new"),
-    ("FUNCTION_DROP", "internal", {"hashes": _hashes}, "chunks of what was never put"),
-    ("CODE_COLLECT", "internal", {}, "deletes all code, if no job or detached actor lives"),
+    ("FUNCTION_DROP", "internal", {"hashes": _hashes}, "deletes the chunks of unfinished uploads"),
+    ("CODE_COLLECT", "internal", {}, "deletes all code, if no job or detached actor is alive"),
     ("FUNCTION_GET", "read", _CHUNK_OF, "[code_bytes, chunk] or None"),
-    ("FUNCTION_EXISTS", "read", _HASH, "whether it is there"),
+    ("FUNCTION_EXISTS", "read", _HASH, "whether the function is stored"),
     ("KV_PUT", "write", {**_PLACE, "value": _bytes, "overwrite": is_flag}, "whether it is new"),
-    ("KV_DELETE", "write", _PLACE, "whether it was there"),
+    ("KV_DELETE", "write", _PLACE, "whether the key existed"),
     ("KV_GET", "read", _PLACE, "the value or None"),
-    ("KV_EXISTS", "read", _PLACE, "whether the key is there"),
-    ("KV_KEYS", "read", {"namespace": _text, "prefix": _short, **_PAGED}, "[keys, go on or None]"),
-    ("NAME_CLAIM", "write", _HELD, "None, or who holds the name"),
-    ("NAME_RELEASE", "write", _HELD, "whether it was held so"),
+    ("KV_EXISTS", "read", _PLACE, "whether the key exists"),
+    ("KV_KEYS", "read", {"namespace": _text, "prefix": _short, **_PAGED}, "[keys, cursor or None]"),
+    ("NAME_CLAIM", "write", _HELD, "None, or the id of the name's holder"),
+    ("NAME_RELEASE", "write", _HELD, "whether this holder had the name"),
     ("NAME_LOOKUP", "read", _NAMED, "the holder's id or None"),
-    ("NAME_LIST", "read", {"namespace": _or_none(_text), **_PAGED}, "[rows, go on or None]"),
-    ("TRANSACT", "write", _TRANSACTION, "[whether all comparisons held, what each get found]"),
+    ("NAME_LIST", "read", {"namespace": _or_none(_text), **_PAGED}, "[rows, cursor or None]"),
+    ("TRANSACT", "write", _TRANSACTION, "[whether all comparisons held, the result of each get]"),
     ("GET", "read", {"table": _readable, "key": _key}, "[value, created, modified] or None"),
     ("RANGE", "read", {"table": _readable, "prefix": _short, **_PAGED}, "[revision, rows, more]"),
-    ("BACKUP", "read", {"place": _bytes}, "[where the next part begins, this one]; b'': at an end"),
-    ("VOTERS", "read", {}, "[id, address, voter or learner, its index, leads, silent_s] of each"),
-    ("VOTER_ADD", "write", {**_VOTER, "address": _text}, "it follows, and votes when three are"),
-    ("VOTER_REMOVE", "write", _VOTER, "it neither votes nor follows any more"),
-    ("VOTERS_SET", "internal", _GROUPS, "one vote is given or taken"),
-    ("VOTER_LEAD", "read", _VOTER, "it is to lead"),
-    ("RENEW", "soft", _BEAT, "a beat: renews the lease of who has heard us lately"),
-    ("LOAD", "soft", {"load": _load}, "the node's row of the load table, as it is now"),
-    ("WATCH", "soft", {**_RANGE, "from_revision": is_count}, "replaces a watch of the same range"),
-    ("UNWATCH", "soft", _RANGE, "no more of these changes"),
+    (
+        "BACKUP",
+        "read",
+        {"place": _bytes},
+        "[next cursor, this part]; the cursor is b'' at the start and the end",
+    ),
+    (
+        "VOTERS",
+        "read",
+        {},
+        "[id, address, voter or learner, match index, is leader, silent_s] per member",
+    ),
+    (
+        "VOTER_ADD",
+        "write",
+        {**_VOTER, "address": _text},
+        "adds a learner; it is promoted once three can vote",
+    ),
+    ("VOTER_REMOVE", "write", _VOTER, "removes a voter or learner from the configuration"),
+    ("VOTERS_SET", "internal", _GROUPS, "promotes or demotes one member"),
+    ("VOTER_LEAD", "read", _VOTER, "transfers the leadership to this voter"),
+    ("RENEW", "soft", _BEAT, "a heartbeat: renews the lease if the node recently got a reply"),
+    ("LOAD", "soft", {"load": _load}, "the node's current load report"),
+    (
+        "WATCH",
+        "soft",
+        {**_RANGE, "from_revision": is_count},
+        "replaces any watch of the same range",
+    ),
+    ("UNWATCH", "soft", _RANGE, "cancels the watch of this range"),
 )
 
 COMMANDS: dict[str, Row] = {

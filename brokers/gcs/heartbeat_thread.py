@@ -1,10 +1,11 @@
-"""Who answers beats while the GCS waits for its disk.
+"""A helper thread that answers heartbeats while the GCS is blocked in a commit.
 
-What    A commit may take seconds: it is large, or others use the disk. Nodes whose beats are not
-        answered meanwhile let their actors stand still, and give themselves up in the end. So when
-        one lasts, a thread takes the place of the one that is in it, for beats alone.
-Never   runs beside the thread that it relieves, but for the system call that this one is in; goes
-        on for one that hangs elsewhere than in the disk: another process would do better.
+A commit can take seconds if it is large or the disk is busy. Without heartbeat replies the nodes'
+leases would expire, so the nodes would pause their actors and eventually restart.
+
+The thread runs only while the main thread is inside a commit, so the two never use the same state
+at once. If the main thread hangs in anything other than disk I/O, the thread stops answering,
+because a new GCS process would then do better.
 """
 
 from __future__ import annotations
@@ -15,14 +16,14 @@ from collections.abc import Callable
 
 _AFTER_S = 0.2
 _HANG_S = 2.0
-"""So long a commit may last that is not in the disk."""
+"""The time after which a commit that is not waiting for the disk counts as hung."""
 
 
 class Relief:
-    """See the module's docstring.
+    """A context manager around a commit, which answers heartbeats if the commit is slow.
 
     Args:
-        answer: does what can't wait, quickly; called with monotonic time in seconds.
+        answer: answers the pending heartbeats quickly. It receives the monotonic time in seconds.
     """
 
     def __init__(self, answer: Callable[[float], None]) -> None:
@@ -34,11 +35,11 @@ class Relief:
         self._thread.start()
 
     def __enter__(self) -> None:
-        """A commit begins; the caller, the process's main thread, touches nothing until its end."""
+        """Mark the start of a commit. The main thread must touch no other state until its end."""
         self._since = time.monotonic()
 
     def __exit__(self, *_error: object) -> None:
-        """It is over, and so is whatever was done meanwhile."""
+        """Mark the end of the commit, and wait until a running call of `answer` has returned."""
         with self._turn:
             self._since = None
 
@@ -53,13 +54,13 @@ class Relief:
                     self._answer(now)
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the thread."""
         self._ended.set()
         self._thread.join()
 
 
 def _is_in_the_disk() -> bool:
-    """Return whether the main thread waits for a disk, by the kernel's word; True without one."""
+    """Return whether the main thread is in uninterruptible disk sleep; True without /proc."""
     try:
         with open("/proc/self/stat", "rb") as stat:
             return stat.read().rpartition(b")")[2].split()[0] == b"D"

@@ -1,10 +1,10 @@
-"""The load table as the GCS publishes it: one row a node, to all who watch it.
+"""Publishes the load table, which has one report per living node, to its subscribers.
 
-What    Each node gives its own row when it changes; all who watch get the rows that have changed
-        since they were told last, in one message. So n nodes send n rows, not n squared, and how
-        often depends on how much it is: a few nodes hear of each other within hundredths of a
-        second, a thousand within seconds, and the head's link never carries more than a share.
-Never   opens a row; keeps one of a node that is dead; queues anything for who takes no more.
+Each node sends its own report when it changes. Each subscriber gets one message with all reports
+that changed since its previous message, so n nodes cost n messages and not n squared. The rate
+adapts to the volume, to bound the load on the head's link: a few nodes are updated within
+hundredths of a second, a thousand within seconds. Reports are opaque here, and nothing is queued
+for a slow subscriber.
 """
 
 from __future__ import annotations
@@ -16,97 +16,91 @@ from .wire import LOADS, pack
 ROW_BYTES_MAX = 64 << 10
 
 SPACING_S = 0.01
-"""Between two publications, at the least."""
+"""The minimum interval between two publications."""
 
 SPACING_S_EACH = 0.001
-"""For each who is told: what it costs the GCS and the head to tell one."""
+"""The interval per subscriber, which reflects the cost of one message to the GCS and the head."""
 
 BYTES_PER_S = 50e6
-"""All publications together, over a while."""
+"""The limit on the average bandwidth of all publications."""
 
 _RETRY_S = 0.1
-"""When somebody took no more."""
+"""The delay before a retry if a subscriber did not accept its message."""
 
 Send = Callable[[bytes, bytes], bool]
 
 
-def spacing_s(told: int, nbytes: int) -> float:
-    """Return for how long nothing is published after a publication.
-
-    Args:
-        told: to how many it went.
-        nbytes: how large each message was.
-    """
-    return max(SPACING_S, SPACING_S_EACH * told, told * nbytes / BYTES_PER_S)
+def spacing_s(recipients: int, nbytes: int) -> float:
+    """Return the pause after a publication of `nbytes` to each of `recipients` subscribers."""
+    return max(SPACING_S, SPACING_S_EACH * recipients, recipients * nbytes / BYTES_PER_S)
 
 
 class Loads:
-    """The rows of living nodes, and who was told of which.
+    """The load reports of the living nodes, and each subscriber's position in their changes.
 
     Args:
-        boot: this life of the GCS, named in each message.
+        term: the leader's term, which every message carries.
     """
 
-    def __init__(self, boot: bytes) -> None:
-        self._boot = boot
+    def __init__(self, term: bytes) -> None:
+        self._boot = term
         self._number = 0
-        """Counts changes of rows."""
+        """The number of changes so far."""
         self._rows: dict[bytes, tuple[bytes, int]] = {}
-        """By node: its row and the number of the change that brought it; the newest come last."""
+        """By node: its report and the version at which it changed. The newest come last."""
         self._told: dict[bytes, int] = {}
-        """By peer: the number up to which it was told; -1: of nothing."""
+        """By subscriber: the last version that it was sent, or -1 if it was sent nothing."""
         self._is_due = False
         self._next = 0.0
 
     def set(self, node: bytes, row: bytes) -> None:
-        """Take a node's row as it is now."""
-        before = self._rows.get(node)
-        if before is not None and before[0] == row:
+        """Store a node's current report."""
+        previous = self._rows.get(node)
+        if previous is not None and previous[0] == row:
             return
-        self._rows.pop(node, None)  # So that it comes last.
+        self._rows.pop(node, None)  # Reinsert the report, so that it comes last.
         self._number += 1
         self._rows[node] = (row, self._number)
         self._is_due = True
 
     def remove(self, node: bytes) -> None:
-        """Forget the row of a dead node: who watches hears of the death by the table of nodes."""
+        """Drop a dead node's report. Subscribers learn of the death from the node table."""
         self._rows.pop(node, None)
 
     def watch(self, peer: bytes) -> None:
-        """Tell a peer all rows, and then each change."""
+        """Subscribe a peer. It gets all reports, and then each change."""
         self._told[peer] = -1
         self._is_due = True
 
     def unwatch(self, peer: bytes) -> None:
-        """Tell a peer no more."""
         self._told.pop(peer, None)
 
     def told(self, peer: bytes) -> int | None:
-        """Return up to which number a peer was told, -1: of none; None: it does not watch."""
+        """Return the last version sent to a peer: -1 for none, or None if it is not subscribed."""
         return self._told.get(peer)
 
     @property
     def nodes(self) -> frozenset[bytes]:
-        """Those whose rows are known."""
+        """The nodes that have a report."""
         return frozenset(self._rows)
 
     def due_at(self, now: float) -> float:
-        """Return when publish() has something to do; far away where it has nothing."""
+        """Return the time at which publish() next has work, or a distant time if it has none."""
         return max(now, self._next) if self._is_due else now + 60.0
 
     def publish(self, now: float, send: Send) -> None:
-        """Tell everybody what he does not know, where that is due."""
+        """Send each subscriber the reports that it lacks, if a publication is due."""
         if not self._is_due or now < self._next:
             return
         self._is_due = False
         frames: dict[int, bytes] = {}
         sent = nbytes = 0
-        for peer, told in self._told.items():
-            if told >= self._number:
+        for peer, sent_version in self._told.items():
+            if sent_version >= self._number:
                 continue
-            frame = frames.get(told)
+            frame = frames.get(sent_version)
             if frame is None:
-                frame = frames[told] = self._frame(told)
+                frame = frames[sent_version] = self._frame(sent_version)
             if send(peer, frame):
                 self._told[peer] = self._number
                 sent += 1
@@ -115,19 +109,19 @@ class Loads:
                 self._is_due = True
         self._next = now + (_RETRY_S if self._is_due else spacing_s(sent, nbytes))
 
-    def _frame(self, told: int) -> bytes:
-        """Return the message for who was told up to this number."""
+    def _frame(self, sent_version: int) -> bytes:
+        """Return the message with all changes after this version."""
         changed: dict[bytes, bytes] = {}
-        for node, (row, number) in reversed(self._rows.items()):
-            if number <= told:
+        for node, (row, version) in reversed(self._rows.items()):
+            if version <= sent_version:
                 break
             changed[node] = row
-        return pack(LOADS, self._boot, told + 1, self._number, changed)
+        return pack(LOADS, self._boot, sent_version + 1, self._number, changed)
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant does not hold."""
-        numbers = [number for _row, number in self._rows.values()]
-        assert numbers == sorted(numbers), "rows out of the order of their changes"
-        assert all(-1 <= told <= self._number for told in self._told.values())
-        behind = any(told < self._number for told in self._told.values())
-        assert self._is_due or not behind, "somebody is behind and nothing is due"
+        """Raise AssertionError if an invariant is violated."""
+        versions = [version for _row, version in self._rows.values()]
+        assert versions == sorted(versions), "rows out of the order of their changes"
+        assert all(-1 <= sent_version <= self._number for sent_version in self._told.values())
+        is_lagging = any(sent_version < self._number for sent_version in self._told.values())
+        assert self._is_due or not is_lagging, "a subscriber lags, but no publication is due"

@@ -1,11 +1,13 @@
-"""What the holder of a key may ask of the GCS.
+"""Authorizes GCS commands by the role of the sender's key.
 
-What    A node may do all. A client, which is a driver's node, reads, writes the key-value table,
-        puts code, and speaks of itself: it joins without resources, and tells of its own jobs and
-        actors. A gateway reads, and tells of itself and its jobs. What is refused is answered
-        like any command that is refused, so that its session goes on. The list of keys is read by
-        nodes, and written by authorities and by the node beside this process.
-Never   does what was asked; changes a node's message; lets one speak for another.
+- A node may issue every command.
+- A client, which is the node of a remote driver, may read, write the key-value table and upload
+  code. It may join without resources and manage its own jobs and actors.
+- A gateway may read, join without resources and manage its own jobs.
+
+Only nodes may read the authorized keys, and only authorities and the node that runs this GCS
+process may change them. A forbidden command is replaced by REFUSED, which uses up its sequence
+number and returns an error, so the session continues.
 """
 
 from __future__ import annotations
@@ -24,11 +26,11 @@ from .wire import COMMANDS as NUMBERED
 from .wire import pack, unpack
 
 Speaker = tuple[bytes, str]
-"""The node that a session speaks for, b"" for none, and the role it has joined with."""
+"""The node that a session is bound to (b"": none) and the role that it joined with."""
 
 _SESSION = frozenset(("SESSION_OPEN", "NOOP", "JOIN", "LEAVE", "JOB_START", "JOB_FINISH"))
 _READS = frozenset(name for name, row in COMMANDS.items() if row.effect in ("read", "soft")) - {
-    "LOAD",  # Who has nothing to offer is asked for nothing.
+    "LOAD",  # Clients and gateways have no resources, so they report no load.
     "BACKUP",
     "VOTERS",
     "VOTER_LEAD",
@@ -38,9 +40,9 @@ _WORK = frozenset(("FUNCTION_CHUNK", "FUNCTION_PUT", "TRANSACT"))
 _ACTORS = frozenset(("ACTOR_REGISTER", "ACTOR_UPDATE", "ACTOR_END", "NAME_RELEASE"))
 
 _OF_TABLES = frozenset(("GET", "RANGE", "WATCH", "UNWATCH", "TRANSACT"))
-"""Commands that name the tables they are about."""
+"""The commands whose fields name tables."""
 _KEYS_NAMED = KEYS_TABLE.encode()
-"""Without the byte in front that packb() gives it: a text may have a longer head as well."""
+"""The name without its msgpack header, because a sender may choose a longer header."""
 
 _ALLOWED: dict[Role, frozenset[str]] = {
     Role.CLIENT: _SESSION | _READS | _KEY_VALUE | _WORK | _ACTORS,
@@ -49,30 +51,30 @@ _ALLOWED: dict[Role, frozenset[str]] = {
 
 
 def may_ask(role: Role, name: str) -> bool:
-    """Return whether a role may ask for a command at all, whatever its fields."""
+    """Return whether a role may issue a command at all, regardless of its fields."""
     return role is Role.NODE or name in _ALLOWED[role]
 
 
 class Permissions:
-    """Looks at the messages of clients and gateways.
+    """Filters the messages of clients and gateways.
 
     Args:
-        speaker: returns for a session what the tables say of whom it speaks for.
+        session_identity: returns the node and the role that a session is bound to.
     """
 
-    def __init__(self, speaker: Callable[[bytes], Speaker]) -> None:
-        self._speaker = speaker
+    def __init__(self, session_identity: Callable[[bytes], Speaker]) -> None:
+        self._speaker = session_identity
 
     def screened(self, role: Role, frame: bytes, *, changes_keys: bool = True) -> bytes:
-        """Return a message with a refusal in the place of each command that is not allowed.
+        """Return the message with each forbidden command replaced by REFUSED.
 
         Args:
-            role: of the sender's key.
-            frame: as it came.
-            changes_keys: whether a node may change the list of keys.
+            role: the role of the sender's key.
+            may_change_keys: whether a sender with the role NODE may change the authorized keys.
 
         Raises:
-            RemoteProtocolError: it is malformed, or of a session that is a node's.
+            RemoteProtocolError: the message is malformed, uses a node's session, or has a forbidden
+                soft command.
         """
         if role is Role.NODE and (changes_keys or _KEYS_NAMED not in frame):
             return frame
@@ -80,14 +82,14 @@ class Permissions:
         session = fields[0]
         node, joined_as = self._speaker(session)
         if role is not Role.NODE and node and joined_as not in (Role.CLIENT, Role.GATEWAY):
-            raise RemoteProtocolError(f"a {role} speaks in the session of a node")
+            raise RemoteProtocolError(f"a {role} may not use the session of a node")
         screened: list[bytes] = []
         for packed in fields[-1]:
             name, arguments = _read(packed)
-            why = _why_not(role, node, name, arguments)
-            if why and kind != NUMBERED:
-                raise RemoteProtocolError(why)
-            screened.append(packb(("REFUSED", (why,))) if why else packed)
+            reason = _why_not(role, node, name, arguments)
+            if reason and kind != NUMBERED:
+                raise RemoteProtocolError(reason)
+            screened.append(packb(("REFUSED", (reason,))) if reason else packed)
         return pack(kind, *fields[:-1], screened)
 
 
@@ -104,25 +106,29 @@ def _read(packed: bytes) -> tuple[str, list[Any]]:
 
 
 def _why_not(role: Role, node: bytes, name: str, fields: list[Any]) -> str:
-    """Return why a command is refused, "" where it is not."""
+    """Return the reason why a command is refused, or "" if it is allowed."""
     if role is Role.NODE:
         writes = name == "TRANSACT" and _names_keys(fields[1:])
-        return "the list of keys is changed by authorities alone" if writes else ""
+        return "only authorities may change the list of keys" if writes else ""
     if name in _OF_TABLES and _names_keys(fields):
-        return f"the list of keys is no {role}'s to read"
+        return f"a {role} may not read the list of keys"
     if name not in _ALLOWED[role]:
         return f"{name} is refused to the key of a {role}"
-    rule = _OF_ITSELF.get(name)
-    if rule is None:
+    check = _OF_ITSELF.get(name)
+    if check is None:
         return ""
     if not node and name != "JOIN":
-        # Not even behind its JOIN in one message: that may be refused as well.
+        # This also applies if JOIN precedes it in the same message, because JOIN may be refused.
         return f"{name} is refused to a {role} before it has joined"
     try:
-        is_own = rule(role, node, *fields)
+        is_own = check(role, node, *fields)
     except (TypeError, ValueError, AttributeError, LookupError):
-        return ""  # Malformed: whoever checks the fields says so.
-    return "" if is_own else f"{name} is refused to a {role}, but of itself and what it has made"
+        return ""  # The command is malformed, which check_command() reports later.
+    return (
+        ""
+        if is_own
+        else f"{name} is refused to a {role}, except for itself and its own jobs and actors"
+    )
 
 
 def _names_keys(fields: Any) -> bool:
@@ -132,39 +138,39 @@ def _names_keys(fields: Any) -> bool:
     return type(fields) is str and fields == KEYS_TABLE
 
 
-# -- what is its own -------------------------------------------------------------------------------
+# -- ownership checks ----------------------------------------------------------------------------
 
 
-# Positions in an operation of TRANSACT. These rules see a row before its length is validated.
+# Positions in an operation of TRANSACT. These checks see a row before its length is validated.
 _OP, _TABLE, _KEY = range(3)
 
 
-def _is_of(node: bytes, identity: Any) -> bool:
-    return type(identity) is bytes and identity[:NODE_PREFIX_BYTES] == node[:NODE_PREFIX_BYTES]
+def _is_of(node: bytes, entity_id: Any) -> bool:
+    return type(entity_id) is bytes and entity_id[:NODE_PREFIX_BYTES] == node[:NODE_PREFIX_BYTES]
 
 
-def _join(role: Role, node: bytes, identity: bytes, *fields: Any) -> bool:
-    """It joins as what its key says or as less, and without anything to offer."""
+def _join(role: Role, node: bytes, node_id: bytes, *fields: Any) -> bool:
+    """Allow a join without resources, in the key's role or a less privileged one."""
     resources, claimed = fields[1], fields[-1]
-    claims = Role(claimed)
+    claimed_role = Role(claimed)
     return (
-        node in (b"", identity)
+        node in (b"", node_id)
         and not resources
-        and claims is not Role.NODE
-        and may_claim(role, claims)
+        and claimed_role is not Role.NODE
+        and may_claim(role, claimed_role)
     )
 
 
-def _leave(_role: Role, node: bytes, identity: bytes, _incarnation: int) -> bool:
-    return identity == node
+def _leave(_role: Role, node: bytes, node_id: bytes, _incarnation: int) -> bool:
+    return node_id == node
 
 
 def _record(_role: Role, node: bytes, record: dict[str, Any]) -> bool:
-    """An actor or a job of one of its processes."""
-    of_actor = "actor_id" not in record or (
+    """Allow an actor or a job that belongs to one of the node's own processes."""
+    is_own_actor = "actor_id" not in record or (
         _is_of(node, record["actor_id"]) and record.get("node_id", node) == node
     )
-    return of_actor and _is_of(node, record.get("job_id"))
+    return is_own_actor and _is_of(node, record.get("job_id"))
 
 
 def _update(_role: Role, node: bytes, actor: bytes, changes: dict[str, Any]) -> bool:

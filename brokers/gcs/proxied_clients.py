@@ -1,16 +1,22 @@
-"""Who speaks to the GCS: by a connection of its own, or through the node beside it.
+"""The clients of the GCS process, which connect directly or through the local node as a proxy.
 
-What    A message of one frame is its connection's own. The head's node brings the frames of all
-        other nodes by its connection: [peer, role, frame] comes, [peer, frame] goes. What it says
-        of their links is news: [b"", [kind, peer, frames, nbytes]]
-            TAKEN       the peer's link has taken so much of what was sent to it
-            UNLINKED    its link has ended; what was on its way by it is lost
-            DEAD        nobody listens any more where it was reached
-            HERE        of no peer: the node is there, and is told who leads
-        [node, b"voter", frame] is what the GCS process beside another node has said to this one.
-        A peer whose link takes nothing has a window: what is beyond it is refused, so that a
-        watcher keeps its place in the history, and neither process a queue for it.
-Never   opens a frame that it carries; believes a peer's word for who it is.
+The number of frames shows the type of a message:
+
+    [frame]                                a direct client's message, in either direction
+    [peer, role, frame]                    a proxied client's request
+    [peer, frame]                          a reply to a proxied client
+    [node, b"voter", frame]                a Raft message from another GCS process
+    [b"", [kind, peer, frames, nbytes]]    a notification from the proxy
+
+The proxy, not the client, states the client's id and role. The notifications are:
+
+    FLOW_ACK          the peer's link has accepted this many frames and bytes
+    UNLINKED          the peer's link has closed, and frames in flight are lost
+    DEAD              the peer's port refuses connections, so its process is dead
+    SUBSCRIBE_LEADER  the proxy itself asks to be notified of leader changes
+
+Each proxied client has a flow control window. send() refuses frames beyond it (backpressure), so a
+slow watcher keeps its position in the history and neither process builds a queue for it.
 """
 
 from __future__ import annotations
@@ -29,33 +35,33 @@ from .wire import is_renewal
 
 WINDOW_FRAMES = 256
 WINDOW_BYTES = 8 << 20
-"""So much may be on its way to one relayed peer; the frame that reaches it is the last one."""
+"""The bytes that may be in flight to one proxied client. The last frame may exceed the limit."""
 
 RENEWALS_MAX = 64
-"""So many answers to beats may be on their way besides."""
+"""The heartbeat replies that may be in flight in addition to the window."""
 
 RELAY_BYTES_MAX = 64 << 20
-"""So much may be on its way by one connection to all its relayed peers."""
+"""The bytes that may be in flight to all clients of one proxy."""
 
 PEERS_MAX = 16_384
-"""Relayed peers that are remembered; one beyond them is not heard."""
+"""The maximum number of proxied clients. Messages from further ones are rejected."""
 
 TAKEN, UNLINKED, DEAD, HERE = 1, 2, 3, 4
 VOTER = b"voter"
-"""Stands for the role, or the peer, where one GCS process speaks to another."""
+"""Replaces the role or the peer in a message between two GCS processes."""
 
 BEGINS, JOINS = b"!", b"+"
-"""What a GCS process waits for before it opens its files; after JOINS a directory that has none is
-not that of a new cluster."""
+"""The start signals, one of which a GCS process awaits before it opens its files. With an empty
+directory, START_BOOTSTRAP founds a new cluster and START_JOIN does not."""
 
 AUTHORITY = b"authority"
-"""Stands for the role of a node that may change the list of keys."""
+"""The role tag of a node that may change the authorized keys."""
 
 _ROLES = {AUTHORITY: Role.NODE, **{role.value.encode(): role for role in LINKED}}
 
 
 class Link(Protocol):
-    """What this module needs of a link; see zray/net/gcs_stream.py."""
+    """The transport that this module needs; see zray/net/gcs_stream.py."""
 
     def receive(self) -> tuple[bytes, list[bytes]] | None:
         """Return (connection, frames), or None."""
@@ -66,20 +72,20 @@ class Link(Protocol):
         ...
 
     def send(self, peer: bytes, *frames: bytes) -> bool:
-        """Send one message; False where it was not taken."""
+        """Send one message, and return whether it was accepted."""
         ...
 
     def has_room(self, peer: bytes) -> bool:
-        """Whether a connection takes messages now, or is gone."""
+        """Return whether a connection accepts messages now or is closed."""
         ...
 
 
 @frozen
 class Said:
-    """One frame of a peer.
+    """One frame from a client.
 
-    `node` is the id of the node that has sent it, b"" where nobody but itself says which it is.
-    An authority may change the list of keys, as may who speaks for itself: it is beside us.
+    `node` is the sender's node id if a proxy vouches for it, else b"". An authority may change the
+    authorized keys. So may a direct client, because it runs on this machine.
     """
 
     peer: bytes
@@ -91,7 +97,7 @@ class Said:
 
 @frozen
 class Ended:
-    """The way to a peer has ended: for ever, where it `is_dead`."""
+    """The connection to a peer has closed. If `is_dead`, the peer will not return."""
 
     peer: bytes
     is_dead: bool
@@ -99,14 +105,14 @@ class Ended:
 
 @frozen
 class Here:
-    """The node by this connection wants to know who leads."""
+    """The node on this connection asks to be notified of leader changes."""
 
     connection: bytes
 
 
 @frozen
 class VoterSaid:
-    """One frame of the GCS process beside another node."""
+    """One frame from the GCS process of another node."""
 
     node: bytes
     frame: bytes
@@ -117,7 +123,7 @@ Heard = Said | Ended | Here | VoterSaid
 
 @define
 class _Relayed:
-    """A peer behind a connection, and what is on its way to it."""
+    """A proxied client's connection, and the data in flight to that client."""
 
     connection: bytes
     frames: int = 0
@@ -125,16 +131,15 @@ class _Relayed:
 
 
 def news(kind: int, peer: bytes, frames: int = 0, nbytes: int = 0) -> bytes:
-    """Return the second frame of what the head's node says of a peer's link."""
+    """Return the second frame of a notification from the proxy."""
     return packb((kind, peer, frames, nbytes))
 
 
 class Peers:
-    """All who speak to the GCS, over one link.
+    """All direct and proxied clients of the GCS process.
 
     Args:
-        link: to them.
-        local_node: id of the node that runs this process, which is the name of its connection.
+        local_node: the id of the node that runs this process, which also names its connection.
     """
 
     def __init__(self, link: Link, local_node: bytes = b"") -> None:
@@ -142,34 +147,34 @@ class Peers:
         self._local_node = local_node
         self._relayed: dict[bytes, _Relayed] = {}
         self._on_the_way: dict[bytes, int] = {}
-        """Bytes that are on their way by a connection that brings others."""
+        """The bytes in flight on each proxy connection."""
         self._has_heard_relay = False
         self._put_off: deque[Heard] = deque()
 
-    # -- hearing ---------------------------------------------------------------------------------
+    # -- receiving -------------------------------------------------------------------------------
 
     @property
     def has_put_off(self) -> bool:
-        """Whether receive() has something that has come already."""
+        """Whether receive() has deferred events to return."""
         return bool(self._put_off)
 
-    def put_off(self, said: Heard) -> None:
-        """Have receive() return this, before what next() has not returned yet."""
-        self._put_off.append(said)
+    def put_off(self, event: Heard) -> None:
+        """Queue an event for receive(), which returns it before any new one."""
+        self._put_off.append(event)
 
     def receive(self) -> Heard | None:
-        """Return what comes next of a peer, in order, or None where there is nothing for now.
+        """Return the next event, deferred ones first, or None if there is none.
 
         Raises:
-            RemoteProtocolError: the next message is malformed, and is passed over.
+            RemoteProtocolError: the next message is malformed. It is skipped.
         """
         return self._put_off.popleft() if self._put_off else self.next()
 
     def next(self) -> Heard | None:
-        """Return what has come and nobody has seen yet, or None.
+        """Return the next event from the transport, ignoring deferred ones, or None.
 
         Raises:
-            RemoteProtocolError: the next message is malformed, and is passed over.
+            RemoteProtocolError: the next message is malformed. It is skipped.
         """
         while (received := self._link.receive()) is not None:
             connection, frames = received
@@ -184,14 +189,14 @@ class Peers:
                 return self._said(connection, *frames)
             if len(frames) != 2 or frames[0]:
                 raise RemoteProtocolError(f"a message of {len(frames)} frames to the GCS")
-            told = self._take_news(connection, frames[1])
-            if told is not None:
-                return told
+            event = self._take_news(connection, frames[1])
+            if event is not None:
+                return event
         return None
 
     def _said(self, connection: bytes, peer: bytes, role: bytes, frame: bytes) -> Said:
-        known = self._relayed.get(peer)
-        if known is None or known.connection != connection:
+        client = self._relayed.get(peer)
+        if client is None or client.connection != connection:
             if not peer or role not in _ROLES or len(self._relayed) >= PEERS_MAX:
                 raise RemoteProtocolError(f"a frame of {peer.hex()!r} in the role {role!r}")
             self._relayed[peer] = _Relayed(connection)
@@ -203,78 +208,82 @@ class Peers:
         kind, peer, frames, nbytes = _read_news(packed)
         if kind == HERE:
             return Here(connection)
-        known = self._relayed.get(peer)
-        if known is not None and known.connection != connection:
-            raise RemoteProtocolError(f"news of {peer.hex()}, whom another connection brings")
-        if known is not None:
+        client = self._relayed.get(peer)
+        if client is not None and client.connection != connection:
+            raise RemoteProtocolError(
+                f"a notification about {peer.hex()}, which another connection proxies"
+            )
+        if client is not None:
             if kind == TAKEN:
-                # Where this process is younger than what was taken, it has sent less than that.
-                nbytes = min(nbytes, known.nbytes)
-                known.frames = max(0, known.frames - frames)
+                # After a restart of this process, the proxy may acknowledge more than it was sent.
+                nbytes = min(nbytes, client.nbytes)
+                client.frames = max(0, client.frames - frames)
             else:
-                nbytes = known.nbytes
+                nbytes = client.nbytes
                 del self._relayed[peer]
-            known.nbytes -= nbytes
+            client.nbytes -= nbytes
             self._on_the_way[connection] -= nbytes
         return None if kind == TAKEN else Ended(peer, kind == DEAD)
 
     def broken(self) -> list[Ended]:
-        """Return whose ways have broken since the last call; to be called before receive()."""
-        ended: list[Ended] = []
+        """Return the peers that were disconnected since the last call. Call it before receive()."""
+        events: list[Ended] = []
         for connection in self._link.broken():
-            ended.append(Ended(connection, is_dead=True))
+            events.append(Ended(connection, is_dead=True))
             if self._on_the_way.pop(connection, None) is None:
                 continue
-            brought = [peer for peer, one in self._relayed.items() if one.connection == connection]
-            for peer in brought:
+            proxied = [
+                peer for peer, client in self._relayed.items() if client.connection == connection
+            ]
+            for peer in proxied:
                 del self._relayed[peer]
-                ended.append(Ended(peer, is_dead=False))
-        return ended
+                events.append(Ended(peer, is_dead=False))
+        return events
 
     def take_relay_heard(self) -> bool:
-        """Return whether who brings the others has been heard since the last call."""
-        heard, self._has_heard_relay = self._has_heard_relay, False
-        return heard
+        """Return whether the proxy has sent anything since the last call."""
+        was_active, self._has_heard_relay = self._has_heard_relay, False
+        return was_active
 
-    # -- saying ----------------------------------------------------------------------------------
+    # -- sending ---------------------------------------------------------------------------------
 
     def send(self, peer: bytes, frame: bytes) -> bool:
-        """Send one frame; False where the peer is gone or takes no more for now."""
-        known = self._relayed.get(peer)
-        if known is None:
+        """Send one frame. Return False if the peer is gone or its window is full."""
+        client = self._relayed.get(peer)
+        if client is None:
             return self._link.send(peer, frame)
-        # A lease must not end because a large answer is under way to who has it.
-        goes_first = is_renewal(frame) and known.frames < WINDOW_FRAMES + RENEWALS_MAX
-        if not goes_first and self._is_full(known):
+        # A lease must not expire because a large reply is in flight to its holder.
+        has_priority = is_renewal(frame) and client.frames < WINDOW_FRAMES + RENEWALS_MAX
+        if not has_priority and self._is_full(client):
             return False
-        if not self._link.send(known.connection, peer, frame):
+        if not self._link.send(client.connection, peer, frame):
             return False
-        known.frames += 1
-        known.nbytes += len(frame)
-        self._on_the_way[known.connection] += len(frame)
+        client.frames += 1
+        client.nbytes += len(frame)
+        self._on_the_way[client.connection] += len(frame)
         return True
 
     def has_room(self, peer: bytes) -> bool:
-        """Whether send() takes a frame for this peer now, or it is gone."""
-        known = self._relayed.get(peer)
-        if known is None:
+        """Return whether send() accepts a frame for this peer now, or the peer is gone."""
+        client = self._relayed.get(peer)
+        if client is None:
             return self._link.has_room(peer)
-        return not self._is_full(known) and self._link.has_room(known.connection)
+        return not self._is_full(client) and self._link.has_room(client.connection)
 
-    def _is_full(self, known: _Relayed) -> bool:
+    def _is_full(self, client: _Relayed) -> bool:
         return (
-            known.frames >= WINDOW_FRAMES
-            or known.nbytes >= WINDOW_BYTES
-            or self._on_the_way[known.connection] >= RELAY_BYTES_MAX
+            client.frames >= WINDOW_FRAMES
+            or client.nbytes >= WINDOW_BYTES
+            or self._on_the_way[client.connection] >= RELAY_BYTES_MAX
         )
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant does not hold."""
+        """Raise AssertionError if an invariant is violated."""
         sums = dict.fromkeys(self._on_the_way, 0)
-        for peer, known in self._relayed.items():
-            assert 0 <= known.frames <= WINDOW_FRAMES + RENEWALS_MAX, peer.hex()
-            assert known.nbytes >= 0, peer.hex()
-            sums[known.connection] += known.nbytes
+        for peer, client in self._relayed.items():
+            assert 0 <= client.frames <= WINDOW_FRAMES + RENEWALS_MAX, peer.hex()
+            assert client.nbytes >= 0, peer.hex()
+            sums[client.connection] += client.nbytes
         assert sums == self._on_the_way
 
 
@@ -289,8 +298,8 @@ _NEWS: tuple[Callable[[Any], bool], ...] = (
 def _read_news(packed: bytes) -> tuple[int, bytes, int, int]:
     fields = unpack_plain(packed)
     if type(fields) is not list or len(fields) != len(_NEWS):
-        raise RemoteProtocolError("news of a link are four fields")
+        raise RemoteProtocolError("a proxy notification must have four fields")
     if not all(check(field) for check, field in zip(_NEWS, fields, strict=True)):
-        raise RemoteProtocolError("news of a link with a malformed field")
+        raise RemoteProtocolError("a proxy notification with a malformed field")
     kind, peer, frames, nbytes = fields
     return kind, peer, frames, nbytes

@@ -1,12 +1,15 @@
-"""One voter: consensus, log and tables; and a Replica while it leads.
+"""One member of the Raft cluster: connects Raft to the store and, while it leads, to a Leader.
 
-What    While it leads, what has gathered is worked out, brought to a majority and answered, one
-        batch at a time: nothing is worked out on what is not committed. What only reads, beats of
-        nodes among it, is answered when a majority has said since that this one leads still. One
-        that votes alone need not ask anybody. Each term has a Replica of its own, made from the
-        tables, so that every node has its full lease again.
-Never   opens a socket, reads a clock; answers a session while another one leads.
-Spec    docs/explanation/cluster.md, "Who is there".
+A log entry holds changes, not commands: the leader evaluates the commands, and followers only apply
+the resulting writes. One batch is in flight at a time, and requests that arrive meanwhile form the
+next one. No command is therefore evaluated against uncommitted state.
+
+Reads and node heartbeats are answered only after a ReadIndex round has confirmed the leadership. A
+sole voter skips that round. Each term gets a new Leader, built from the committed tables, so every
+node starts with a full lease.
+
+This module also sends and installs snapshots, and promotes and demotes members. It opens no socket
+and reads no clock.
 """
 
 from __future__ import annotations
@@ -40,27 +43,27 @@ from .snapshot import IncomingTables, OutgoingTables
 from .watches import Send
 
 READY_S = 1.0
-"""A follower that has answered so lately may get a vote."""
+"""A learner can be promoted only if it has responded within this time."""
 
 READY_ENTRIES = 100
-"""It may lack so many entries then."""
+"""A learner can be promoted only if it lags by at most this many entries."""
 
 GONE_S = 30.0
-"""Who has not answered for so long loses its vote to one that waits for it. A machine that starts
-again at once keeps it."""
+"""A voter that is silent for this long is demoted if a learner can replace it. A machine that
+merely reboots keeps its vote."""
 
 HISTORY_LEN = 5_000
-"""Changes kept for watchers that reconnect; a watcher that lacks more reads its range again."""
+"""The changes retained for watchers that reconnect. A watcher that lacks more rereads its range."""
 
 _BACKUP_PAUSE_S = 60.0
-"""A backup that has asked for no further part for this long is taken for finished."""
+"""A backup counts as finished if it has requested no part for this long."""
 
 SendToVoter = Callable[[str, bytes], object]
 
 
 @define
 class _Turn:
-    """What is under way: it ends when a majority has the entry, and has answered in the round."""
+    """The batch in flight. It completes when its entry is committed and its read is confirmed."""
 
     index: int
     round: int
@@ -68,21 +71,21 @@ class _Turn:
 
 
 class Voter:
-    """See the module's docstring.
+    """A voter or learner with its store.
 
     Args:
-        store: the tables behind their log, written by nobody else.
-        voter_id: of the directory that has them.
-        address: where the node beside this process is reached.
-        begins: whether an empty directory is to begin a cluster.
-        send: brings a frame to the voter at an address; it may be lost.
+        store: the tables and their log, which must have no other writer.
+        voter_id: the id that is stored in the store's directory.
+        address: the address of the node that runs this process.
+        bootstrap: whether to found a new cluster if the directory is empty.
+        send: sends a frame to the member at an address. The frame may be lost.
         now: monotonic time in seconds, as in every method.
         wall: wall-clock time in seconds.
-        chance: returns a number from 0 to 1, another one each time.
-        local_node: id of the node that runs this process; b"": there is none.
+        random: returns a random number from 0 to 1.
+        local_node: the id of the node that runs this process, or b"" if there is none.
 
     Raises:
-        GcsError: these tables were damaged, and the others that are there have no vote.
+        GcsError: the tables of the only voter were damaged, and a learner has an intact copy.
     """
 
     def __init__(
@@ -107,231 +110,242 @@ class Voter:
         self._news: tuple[int, str, list[str]] = (0, "", [])
         self._now = now
         self._term = 0
-        """That of the replica."""
+        """The term for which `leader` was created."""
         self.replica: Replica | None = None
         self._turn: _Turn | None = None
         self._trouble = ""
-        """Why nothing can be written, as it was told."""
+        """The last write error that was logged."""
         self._copies: dict[bytes, OutgoingTables] = {}
         self._backup_at = float("-inf")
         self._coming = IncomingTables()
         self._addresses: dict[bytes, str] = {}
-        """Where those are who have spoken to us."""
+        """The address from which each member last sent a message."""
         self._strangers: set[bytes] = set()
-        """Voters of other clusters, of which was told."""
-        vote = store.vote
-        group = group_of(store)
-        alone = Group((Member(voter_id, address, votes=True),), group.clusters)
-        if not group.members and (begins or store.entries.last or store.revision):
-            group = alone = alone.begun_by(voter_id)
-        elif voter_id not in group.addresses and [*group.addresses.values()] == [address]:
-            group = alone  # The directory was damaged, and what could be read was taken over.
-        elif voter_id not in group.addresses and _votes_at(group) == [address]:
-            # What the others have is whole, and would be replaced by what could be read here.
-            where = ", ".join(one.address.removeprefix("tcp://") for one in _followers_of(group))
-            raise GcsError(
-                f"the only tables with a vote were damaged here, and {where} has a whole copy"
-                " without one: stop that node, have it begin with its copy (`zray-node gcs"
-                " recover`), and let this one join it with --join and --voter, in a new directory"
+        """The members of other clusters that were already logged."""
+        hard_state = store.vote
+        config = group_of(store)
+        sole_config = Group((Member(voter_id, address, votes=True),), config.clusters)
+        if not config.members and (begins or store.entries.last or store.revision):
+            config = sole_config = sole_config.begun_by(voter_id)
+        elif voter_id not in config.addresses and [*config.addresses.values()] == [address]:
+            config = sole_config  # The directory was damaged, and its readable part was salvaged.
+        elif voter_id not in config.addresses and _votes_at(config) == [address]:
+            # The learners have intact tables, which the salvaged ones would overwrite.
+            learners = ", ".join(
+                member.address.removeprefix("tcp://") for member in _followers_of(config)
             )
-        if group is alone and not vote.term:
-            # Who has known another cluster at the same place is to believe this one.
-            vote = Vote(int(wall))
+            raise GcsError(
+                "the tables of the only voter were damaged here, and the learner at"
+                f" {learners} has an intact copy: stop that node, recover the cluster from its"
+                " copy (`zray-node gcs recover`), and let this node join it with --join"
+                " and --voter, in a new directory"
+            )
+        if config is sole_config and not hard_state.term:
+            # Start above the terms of any earlier cluster at this address, so that nodes that knew
+            # it accept this one.
+            hard_state = Vote(int(wall))
         self.consensus = Consensus(
             voter_id,
             store.entries,
-            group,
+            config,
             group_of=_group_of_entry,
-            vote=vote,
+            vote=hard_state,
             now=now,
             chance=chance,
-            # What was read of a damaged directory has holes that the others don't have.
-            is_founded=voter_id in group.addresses,
+            # A salvaged directory has a new voter id and may have gaps, so it needs a snapshot.
+            is_founded=voter_id in config.addresses,
         )
         self._settle(now)
 
-    # -- other voters ----------------------------------------------------------------------------
+    # -- Raft messages ---------------------------------------------------------------------------
 
     def received(self, frame: bytes, now: float) -> None:
-        """Take what another voter says.
+        """Handle a frame from another member.
 
         Raises:
-            RemoteProtocolError: the frame is malformed, and ignored.
+            RemoteProtocolError: the frame is malformed. It is ignored.
         """
-        said = unpack_voter_message(frame)
-        if said.to != self.voter_id:
-            return  # It was for whoever had this address before.
-        if not self._is_heard(said):
+        message = unpack_voter_message(frame)
+        if message.to != self.voter_id:
+            return  # The message is for an earlier member at this address.
+        if not self._is_heard(message):
             return
-        self._addresses[said.sender] = said.address
-        self.consensus.received(said.sender, said.term, said.kind, said.fields, now)
-        if said.term != self.consensus.term:
+        self._addresses[message.sender] = message.address
+        self.consensus.received(message.sender, message.term, message.kind, message.fields, now)
+        if message.term != self.consensus.term:
             return
-        if said.kind == PAGE and self.consensus.leader == said.sender:
-            self._take_page(said.sender, *said.fields)
-        elif said.kind == PAGE_TAKEN:
-            (number,) = said.fields
-            self._page_taken(said.sender, number, now)
+        if message.kind == PAGE and self.consensus.leader == message.sender:
+            self._take_page(message.sender, *message.fields)
+        elif message.kind == PAGE_TAKEN:
+            (number,) = message.fields
+            self._page_taken(message.sender, number, now)
 
     @property
     def clusters(self) -> tuple[bytes, ...]:
-        """Of which cluster the tables are; see Group."""
+        """The ids of the cluster that these tables belong to; see Configuration."""
         return self.consensus.committed_group.clusters
 
-    def _is_heard(self, said: VoterMessage) -> bool:
-        """Return whether a voter has to do with these tables, and say once where it has not.
+    def _is_heard(self, message: VoterMessage) -> bool:
+        """Return whether the sender belongs to this cluster, and log once if it does not.
 
-        One with the tables from which this cluster has begun is given ours, and only answers.
+        A member of a cluster from which this one descends may only respond, so that it can receive
+        a snapshot.
         """
-        ours, theirs = self.clusters, said.clusters
+        ours, theirs = self.clusters, message.clusters
         if ours == theirs:
             return True
-        if goes_on(theirs, ours) or (said.kind in ANSWERS and goes_on(ours, theirs)):
+        if goes_on(theirs, ours) or (message.kind in ANSWERS and goes_on(ours, theirs)):
             return True
-        if said.sender not in self._strangers:
-            self._strangers.add(said.sender)
-            where = said.address.removeprefix("tcp://")
-            print(f"the GCS process at {where} is not heard: {foreign(theirs, ours)}", flush=True)
+        if message.sender not in self._strangers:
+            self._strangers.add(message.sender)
+            where = message.address.removeprefix("tcp://")
+            print(f"ignoring the GCS process at {where}: {foreign(theirs, ours)}", flush=True)
         return False
 
     def lost(self, address: str, now: float) -> None:
-        """Nobody is there any more where a voter was reached."""
-        for voter, known in {**self._addresses, **self.consensus.group.addresses}.items():
-            if known == address:
+        """Handle the loss of the connection to the member at this address."""
+        for voter, voter_address in {**self._addresses, **self.consensus.group.addresses}.items():
+            if voter_address == address:
                 self.consensus.lost(voter, now)
 
-    def _say(self, words: Sequence[Words]) -> None:
-        if not words:
+    def _say(self, messages: Sequence[Words]) -> None:
+        if not messages:
             return
-        addresses, clusters = self.consensus.group.addresses, self.clusters
-        for one in words:
-            head = (self.voter_id, self.address, one.to, one.term, one.kind)
-            frame = pack_voter_message(VoterMessage(*head, one.fields, clusters))
-            # One that has moved is elsewhere than the group says, until somebody leads.
-            listed, heard = addresses.get(one.to), self._addresses.get(one.to)
+        addresses, cluster_ids = self.consensus.group.addresses, self.clusters
+        for message in messages:
+            header = (self.voter_id, self.address, message.to, message.term, message.kind)
+            frame = pack_voter_message(VoterMessage(*header, message.fields, cluster_ids))
+            # A member that has moved keeps its old address in the configuration until there is a
+            # leader, so try both addresses.
+            listed, last_seen = addresses.get(message.to), self._addresses.get(message.to)
             if listed:
                 self._send(listed, frame)
-            if heard and heard != listed:
-                self._send(heard, frame)
+            if last_seen and last_seen != listed:
+                self._send(last_seen, frame)
 
     @property
     def news(self) -> tuple[int, str, list[str]]:
-        """The term, and where its leader and all voters are reached: "" where none is known."""
-        consensus = self.consensus
-        state = (consensus.term, consensus.leader, self.replica is None, consensus.group)
+        """The term, the leader's address ("" if unknown) and the addresses of all voters."""
+        raft = self.consensus
+        state = (raft.term, raft.leader, self.replica is None, raft.group)
         if state != self._told_of:
             self._told_of, self._news = state, self._made_news()
         return self._news
 
     def _made_news(self) -> tuple[int, str, list[str]]:
-        consensus = self.consensus
-        addresses = {**self._addresses, **consensus.group.addresses, self.voter_id: self.address}
-        voters = [one.address for one in consensus.group.members if one.votes]
-        if consensus.leader == self.voter_id and self.replica is None:
-            return consensus.term, "", voters
-        return consensus.term, addresses.get(consensus.leader, ""), voters
+        raft = self.consensus
+        addresses = {**self._addresses, **raft.group.addresses, self.voter_id: self.address}
+        voters = [member.address for member in raft.group.members if member.votes]
+        if raft.leader == self.voter_id and self.replica is None:
+            return raft.term, "", voters
+        return raft.term, addresses.get(raft.leader, ""), voters
 
-    # -- copies of the tables --------------------------------------------------------------------
+    # -- snapshots -------------------------------------------------------------------------------
 
     def _send_copies(self, now: float) -> None:
-        """Begin copies for those who need one, and send again what was lost."""
+        """Start a snapshot for each follower that needs one, and retransmit lost chunks."""
         followers = self.consensus.followers
-        for voter in [one for one in self._copies if one not in followers]:
+        for voter in [member for member in self._copies if member not in followers]:
             del self._copies[voter]
-        for voter, follower in followers.items():
-            copy = self._copies.get(voter)
-            if copy is None and follower.needs_copy:
-                self._copies[voter] = copy = OutgoingTables(self._store, now)
-                self._send_page(voter, copy, now)
-            elif copy is not None:
-                patience_s = RESEND_S + copy.nbytes / RESEND_BYTES_PER_S
-                if now - copy.sent_at > patience_s:
-                    copy.sent_at = now
-                    self._say([Words(voter, self.consensus.term, PAGE, copy.fields)])
+        for voter, progress in followers.items():
+            sender = self._copies.get(voter)
+            if sender is None and progress.needs_copy:
+                self._copies[voter] = sender = OutgoingTables(self._store, now)
+                self._send_page(voter, sender, now)
+            elif sender is not None:
+                timeout_s = RESEND_S + sender.nbytes / RESEND_BYTES_PER_S
+                if now - sender.sent_at > timeout_s:
+                    sender.sent_at = now
+                    self._say([Words(voter, self.consensus.term, PAGE, sender.fields)])
 
-    def _send_page(self, voter: bytes, copy: OutgoingTables, now: float) -> None:
+    def _send_page(self, voter: bytes, sender: OutgoingTables, now: float) -> None:
         try:
-            copy.turn()
+            sender.turn()
         except GcsCompactedError:
-            del self._copies[voter]  # It begins anew.
+            del self._copies[voter]  # The snapshot starts again.
             return
-        copy.sent_at = now
-        self._say([Words(voter, self.consensus.term, PAGE, copy.fields)])
+        sender.sent_at = now
+        self._say([Words(voter, self.consensus.term, PAGE, sender.fields)])
 
     def _page_taken(self, voter: bytes, number: int, now: float) -> None:
-        copy = self._copies.get(voter)
-        if copy is None or copy.number != number or voter not in self.consensus.followers:
+        sender = self._copies.get(voter)
+        if sender is None or sender.number != number or voter not in self.consensus.followers:
             return
-        if copy.is_last:
+        if sender.is_last:
             del self._copies[voter]
             self.consensus.copied(voter)
         else:
-            self._send_page(voter, copy, now)
+            self._send_page(voter, sender, now)
 
-    def _take_page(self, leader: bytes, number: int, *place: Any) -> None:
-        last, last_term, revision, rows, changes = place
+    def _take_page(self, leader: bytes, number: int, *fields: Any) -> None:
+        last_index, last_term, revision, rows, changes = fields
         is_new = self._coming.take(number, rows)
-        consensus = self.consensus
-        # An entry that is in both logs stands behind the same ones: what follows it here counts.
-        lacks = last > consensus.committed and self._store.entries.term_at(last) != last_term
-        is_wanted = lacks or not consensus.is_founded
-        if is_new and changes is not None and is_wanted:
+        raft = self.consensus
+        # If the log has the snapshot's last entry, it also has all earlier ones (log matching), and
+        # the entries after it must be kept.
+        is_behind = (
+            last_index > raft.committed and self._store.entries.term_at(last_index) != last_term
+        )
+        is_needed = is_behind or not raft.is_founded
+        if is_new and changes is not None and is_needed:
             rows = self._coming.finish(changes)
             try:
-                self._store.replace(rows, revision, index=last, term=last_term)
+                self._store.replace(rows, revision, index=last_index, term=last_term)
             except GcsUnavailableError as error:
-                print(f"the tables of the leader can't be written: {error}", flush=True)
-                return  # It sends them again.
+                print(f"the leader's snapshot can't be written: {error}", flush=True)
+                return  # The leader retransmits the chunk.
             self.consensus.replaced(group_of(self._store))
         self._say([Words(leader, self.consensus.term, PAGE_TAKEN, [number])])
 
-    # -- the log ---------------------------------------------------------------------------------
+    # -- persistence -----------------------------------------------------------------------------
 
     def _save(self, now: float) -> None:
-        """Send what needs no disk, then bring to disk what is new, and send the rest."""
-        consensus = self.consensus
-        self._say(consensus.take_messages())
-        entries, vote = consensus.to_save()
-        if entries or vote:
+        """Send the messages that need no disk write, write the new state, and send the rest."""
+        raft = self.consensus
+        self._say(raft.take_messages())
+        entries, hard_state = raft.to_save()
+        if entries or hard_state:
             try:
-                self._store.append(entries, vote)
+                self._store.append(entries, hard_state)
             except GcsUnavailableError as error:
-                if str(error) != self._trouble:  # It is tried again with each message.
+                # Every message causes a retry, so log each error once.
+                if str(error) != self._trouble:
                     self._trouble = str(error)
                     print(f"nothing can be written now: {error}", flush=True)
-                consensus.not_saved()
-                if entries or not consensus.is_alone:  # Else no vote counts but this one.
-                    consensus.resign(now)
-                return  # It is tried again.
+                raft.not_saved()
+                # A sole voter can lead without storing its vote.
+                if entries or not raft.is_alone:
+                    raft.resign(now)
+                return  # The next call retries.
             self._trouble = ""
-            consensus.saved()
-        self._say([*consensus.take_answers(), *consensus.take_messages()])
+            raft.saved()
+        self._say([*raft.take_answers(), *raft.take_messages()])
 
     def _settle(self, now: float) -> None:
-        """Do what is due between voters, and make the changes that are committed."""
-        consensus = self.consensus
-        consensus.tick(now)
+        """Tick Raft, persist its state, apply committed entries, and follow role changes."""
+        raft = self.consensus
+        raft.tick(now)
         self._save(now)
-        leads = consensus.may_serve
-        if self.replica is not None and not (leads and self._term == consensus.term):
-            self.replica, self._turn = None, None  # With what it has worked out and nobody has.
+        may_serve = raft.may_serve
+        if self.replica is not None and not (may_serve and self._term == raft.term):
+            self.replica, self._turn = None, None  # This discards the batch in flight.
         if self._turn is None or self.replica is None:
-            self._store.apply(consensus.settled)
-        if leads and self.replica is None:
-            self._term = consensus.term
-            boot = consensus.term.to_bytes(8, "big")
+            self._store.apply(raft.settled)
+        if may_serve and self.replica is None:
+            self._term = raft.term
+            term = raft.term.to_bytes(8, "big")
             self.replica = Replica(
                 self._store,
-                boot=boot,
+                boot=term,
                 now=now,
                 of_voters=self._of_voters,
                 local_node=self._local_node,
             )
-            if group_of(self._store) != consensus.group:
-                self._set_group(self.replica, consensus.group)
-        self._store.keeps_log = len(consensus.group.members) > 1
-        if consensus.role == "leader":
-            # Before it serves, too: the majority that it needs for that may lack the tables.
+            if group_of(self._store) != raft.group:
+                self._set_group(self.replica, raft.group)
+        self._store.keeps_log = len(raft.group.members) > 1
+        if raft.role == "leader":
+            # This can't wait for may_serve: the quorum that it requires may need snapshots first.
             self._send_copies(now)
         else:
             self._copies.clear()
@@ -346,122 +360,122 @@ class Voter:
         if not has_reader and not (self.replica and self.replica.has_lagging_watch):
             store.compact(store.revision - HISTORY_LEN)
 
-    # -- leading ---------------------------------------------------------------------------------
+    # -- leader ----------------------------------------------------------------------------------
 
     def run(
-        self, now: float, wall: float, send: Send, has_room: Callable[[bytes], bool] = bool
+        self, now: float, wall: float, send: Send, can_send: Callable[[bytes], bool] = bool
     ) -> None:
-        """Do what is due, and what sessions have asked for where this one leads.
+        """Run the timers and, if this member leads, complete and start batches.
 
         Args:
             now: monotonic time in seconds.
-            wall: wall-clock time in seconds; it goes into records.
-            send: (peer, frame) -> whether it was taken.
-            has_room: whether a peer takes answers now.
+            wall: wall-clock time in seconds, which is stored in records.
+            send: (peer, frame) -> whether the frame was accepted.
+            can_send: returns whether a peer accepts replies now.
         """
         self._now = now
         self._settle(now)
         self._end_turn(now, send)
-        replica, consensus = self.replica, self.consensus
-        if replica is None or self._turn is not None or consensus.is_handing_over:
+        leader, raft = self.replica, self.consensus
+        if leader is None or self._turn is not None or raft.is_handing_over:
             return
         try:
-            changes = replica.begin(now, wall, has_room)
-            if changes is None and not replica.has_due:
-                replica.tell(now, send)
+            changes = leader.begin(now, wall, can_send)
+            if changes is None and not leader.has_due:
+                leader.tell(now, send)
             else:
                 self._begin_turn(changes, now)
                 self._end_turn(now, send)
         except GcsUnavailableError as error:
-            replica.fail(error, send)
-            if consensus.is_alone:  # Else another one may lead by now: beats wait for a round.
-                replica.tell(now, send)
+            leader.fail(error, send)
+            # With other voters, heartbeat replies must wait for a ReadIndex round.
+            if raft.is_alone:
+                leader.tell(now, send)
             return
-        is_moved = consensus.group.addresses.get(self.voter_id) != self.address
-        if consensus.followers or is_moved or not consensus.group.clusters:
-            self._see_to_group(replica, now)  # For the next batch, while others write this one.
+        is_moved = raft.group.addresses.get(self.voter_id) != self.address
+        if raft.followers or is_moved or not raft.group.clusters:
+            # Prepare the next batch while the followers write this one.
+            self._see_to_group(leader, now)
 
     def _begin_turn(self, changes: Sequence[Change] | None, now: float) -> None:
-        consensus = self.consensus
+        raft = self.consensus
         index = 0
-        group = group_in(changes or ())
-        if changes and consensus.is_alone and not consensus.followers and group is None:
+        config = group_in(changes or ())
+        if changes and raft.is_alone and not raft.followers and config is None:
             self._store.commit(changes)
-            consensus.committed_alone()
+            raft.committed_alone()
         elif changes:
-            kind = ENTRY if group is None else VOTERS
+            kind = ENTRY if config is None else VOTERS
             body = packb(changes)
             self._store.worked_out = body, changes
-            was_alone = consensus.is_alone
-            index = consensus.propose(body, kind, now)
-            # Who has led alone goes on where its disk has no room for another one's vote.
-            if was_alone or consensus.is_alone:
+            was_sole_voter = raft.is_alone
+            index = raft.propose(body, kind, now)
+            # A sole voter stays the leader if its disk is too full for a configuration change.
+            if was_sole_voter or raft.is_alone:
                 self._save_alone(now)
-        round_ = 0 if consensus.is_alone else consensus.ask_round(now)
-        self._turn = _Turn(index, round_, changes is not None)
-        if index or round_:
+        read_round = 0 if raft.is_alone else raft.ask_round(now)
+        self._turn = _Turn(index, read_round, changes is not None)
+        if index or read_round:
             self._save(now)
 
     def _save_alone(self, now: float) -> None:
-        """Bring to disk what was proposed; without room for it this one leads on all the same."""
-        consensus = self.consensus
+        """Write a sole voter's proposal. If the disk is full, withdraw it and remain the leader."""
+        raft = self.consensus
         try:
-            self._store.append(*consensus.to_save())
+            self._store.append(*raft.to_save())
         except GcsUnavailableError:
-            consensus.withdraw(now)
+            raft.withdraw(now)
             raise
-        consensus.saved()
+        raft.saved()
 
     def _end_turn(self, now: float, send: Send) -> None:
-        turn, replica, consensus = self._turn, self.replica, self.consensus
-        if turn is None or replica is None or turn.index > consensus.committed:
+        batch, leader, raft = self._turn, self.replica, self.consensus
+        if batch is None or leader is None or batch.index > raft.committed:
             return
-        if turn.round and not consensus.has_answered(turn.round):
+        if batch.round and not raft.has_answered(batch.round):
             return
         self._turn = None
-        self._store.apply(consensus.committed)
-        if turn.has_batch:
-            replica.finish(now, send)
-        replica.tell(now, send)
+        self._store.apply(raft.committed)
+        if batch.has_batch:
+            leader.finish(now, send)
+        leader.tell(now, send)
 
-    def _see_to_group(self, replica: Replica, now: float) -> None:
-        """Have one, three or five vote, and this one where its node is reached now."""
-        consensus = self.consensus
-        group = consensus.group
-        if group is not consensus.committed_group:
-            return  # One change at a time.
-        if not group.clusters:  # It has begun with a release for which clusters had no ids.
-            self._set_group(replica, group.begun_by(self.voter_id))
+    def _see_to_group(self, leader: Replica, now: float) -> None:
+        """Propose the next membership change, or an update of this member's address."""
+        raft = self.consensus
+        config = raft.group
+        if config is not raft.committed_group:
+            return  # Only one change may be uncommitted.
+        if not config.clusters:  # The cluster was founded by a release without cluster ids.
+            self._set_group(leader, config.begun_by(self.voter_id))
             return
-        if group.addresses.get(self.voter_id) not in (None, self.address):
-            me = Member(self.voter_id, self.address, self.voter_id in group.voters)
-            self._set_group(replica, group.with_member(me))
+        if config.addresses.get(self.voter_id) not in (None, self.address):
+            updated = Member(self.voter_id, self.address, self.voter_id in config.voters)
+            self._set_group(leader, config.with_member(updated))
             return
         ready = {
             voter
-            for voter, follower in consensus.followers.items()
-            if follower.is_known
-            and now - follower.heard_at < READY_S
-            and follower.has + READY_ENTRIES >= consensus.committed
+            for voter, progress in raft.followers.items()
+            if progress.is_known
+            and now - progress.heard_at < READY_S
+            and progress.has + READY_ENTRIES >= raft.committed
         }
-        gone = {
-            voter
-            for voter, follower in consensus.followers.items()
-            if now - follower.heard_at >= GONE_S
+        unreachable = {
+            voter for voter, progress in raft.followers.items() if now - progress.heard_at >= GONE_S
         }
-        changed = next_group(group, self.voter_id, ready, gone)
-        if changed is not None and not consensus.unresponsive(changed, now):
-            self._set_group(replica, changed)
+        changed = next_group(config, self.voter_id, ready, unreachable)
+        if changed is not None and not raft.unresponsive(changed, now):
+            self._set_group(leader, changed)
 
-    def _set_group(self, replica: Replica, group: Group) -> None:
+    def _set_group(self, leader: Replica, config: Group) -> None:
         before = group_of(self._store).pack()
-        replica.command(Command("VOTERS_SET", (before, group.pack())))
+        leader.command(Command("VOTERS_SET", (before, config.pack())))
 
     def _of_voters(self, command: Command) -> Any:
-        """Answer what is asked of the voters themselves."""
-        consensus = self.consensus
+        """Handle a command that concerns Raft or the whole store, and not a table."""
+        raft = self.consensus
         if command.name == "VOTERS":
-            return [self._row_of(member) for member in consensus.group.members]
+            return [self._row_of(member) for member in raft.group.members]
         if command.name == "BACKUP":
             self._backup_at = self._now
             return next_part(self._store, *command.fields)
@@ -469,10 +483,10 @@ class Voter:
         if command.name == "VOTER_REMOVE":
             self._check_removal(voter)
             return None
-        if voter not in consensus.group.voters:
+        if voter not in raft.group.voters:
             raise GcsError(f"there is no voter {voter.hex()}")
         if voter != self.voter_id:
-            consensus.hand_over(voter, self._now)
+            raft.hand_over(voter, self._now)
         return None
 
     def _check_removal(self, voter: bytes) -> None:
@@ -480,10 +494,10 @@ class Voter:
 
         A new configuration counts as soon as it is proposed, so nothing could undo the change.
         """
-        group = self.consensus.group
-        silent = self.consensus.unresponsive(group.without(voter), self._now)
+        config = self.consensus.group
+        silent = self.consensus.unresponsive(config.without(voter), self._now)
         if silent:
-            where = ", ".join(group.addresses[each].removeprefix("tcp://") for each in silent)
+            where = ", ".join(config.addresses[each].removeprefix("tcp://") for each in silent)
             raise GcsError(
                 "the voter is not removed: the remaining voters would have no quorum, because the"
                 f" leader gets no answer from {where}. Start each of those again, or remove it"
@@ -492,16 +506,16 @@ class Voter:
 
     def _row_of(self, member: Member) -> list[Any]:
         role = "voter" if member.votes else "learner"
-        head = [member.voter_id, member.address, role]
-        follower = self.consensus.followers.get(member.voter_id)
-        if follower is None:
-            return [*head, self._store.applied, True, 0.0]
-        return [*head, follower.has, False, max(0.0, self._now - follower.heard_at)]
+        prefix = [member.voter_id, member.address, role]
+        progress = self.consensus.followers.get(member.voter_id)
+        if progress is None:
+            return [*prefix, self._store.applied, True, 0.0]
+        return [*prefix, progress.has, False, max(0.0, self._now - progress.heard_at)]
 
-    # -- as time goes ----------------------------------------------------------------------------
+    # -- timers ----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
-        """Return the monotonic time at which run() is to be called at the latest."""
+        """Return the monotonic time by which run() must be called."""
         due = self.consensus.due_at
         if self.replica is None or self._turn is not None or self.consensus.is_handing_over:
             return due
@@ -509,26 +523,26 @@ class Voter:
 
     @property
     def has_requests(self) -> bool:
-        """Whether run() has something to do at once."""
+        """Whether run() has work to do now."""
         is_free = self._turn is None and not self.consensus.is_handing_over
         return self.replica is not None and is_free and self.replica.has_requests
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant does not hold."""
+        """Raise AssertionError if an invariant is violated."""
         self.consensus.check()
         if self.replica is not None and self._turn is None:
             self.replica.check()
 
 
-def _votes_at(group: Group) -> list[str]:
-    return [one.address for one in group.members if one.votes]
+def _votes_at(config: Group) -> list[str]:
+    return [member.address for member in config.members if member.votes]
 
 
-def _followers_of(group: Group) -> list[Member]:
-    return [one for one in group.members if not one.votes]
+def _followers_of(config: Group) -> list[Member]:
+    return [member for member in config.members if not member.votes]
 
 
 def _group_of_entry(entry: LogEntry) -> Group:
-    group = group_in(changes_of(entry))
-    assert group is not None, "an entry of its kind changes the group"
-    return group
+    config = group_in(changes_of(entry))
+    assert config is not None, "a configuration change entry has no configuration"
+    return config

@@ -1,7 +1,6 @@
-"""What the GCS knows of each actor, job and node: dataclasses stored as msgpack arrays.
+"""The GCS records of actors, jobs and nodes: dataclasses that are stored as msgpack arrays.
 
-What    The fields of a record, and its stored form, with its schema's number first.
-Never   keeps a copy of what is in the store, reads a clock (times are seconds of whoever writes).
+Times are in seconds on the clock of the process that wrote the record.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S
 
 
 def code_hash(code: bytes) -> bytes:
-    """Return the 16 bytes that name a piece of code."""
+    """Return the 16-byte hash that identifies a piece of code."""
     return blake2b(code, digest_size=16).digest()
 
 
@@ -37,15 +36,15 @@ class Record:
 
     @classmethod
     def field_of(cls, packed: bytes, name: str) -> Any:
-        """Return one field of a stored form, which costs half as much as all."""
+        """Return one field of a stored record, at half the cost of unpack()."""
         return msgpack.unpackb(packed, strict_map_key=False)[1 + _field_names(cls).index(name)]
 
     @classmethod
     def unpack(cls, packed: bytes) -> Self:
-        """Return the record of a stored form.
+        """Parse a stored record.
 
         Raises:
-            GcsError: it was written by a release with a newer schema.
+            GcsError: a release with a newer schema wrote it.
         """
         schema, *values = msgpack.unpackb(packed, strict_map_key=False)
         if not 1 <= schema <= cls.SCHEMA:
@@ -57,7 +56,7 @@ class Record:
 
 
 def _field_names(record_class: type[Any]) -> tuple[str, ...]:
-    """Return the names of a record's fields, computed once a class: fields() costs 2 us."""
+    """Return the names of a record's fields. They are cached because fields() costs 2 us."""
     names = _names_of.get(record_class)
     if names is None:
         names = _names_of[record_class] = tuple(field.name for field in fields(record_class))
@@ -69,11 +68,11 @@ _names_of: dict[type[Any], tuple[str, ...]] = {}
 
 @dataclass(frozen=True, slots=True)
 class ActorRecord(Record):
-    """What the GCS knows of one actor.
+    """The record of one actor.
 
-    `state` is one of STATES, and "dead" is for ever. `incarnation` counts the actor's starts, and
-    `restarts_left` is -1 for no bound. `options` is what an operator wants to see, as plain msgpack
-    types. `death_cause` is a sentence.
+    `state` is one of STATES, and "dead" is final. `incarnation` counts the actor's starts, and
+    `restarts_left` is -1 for no limit. `options` holds plain msgpack values for display to an
+    operator. `death_cause` is a sentence.
     """
 
     STATES: ClassVar[tuple[str, ...]] = ("pending", "alive", "restarting", "dead")
@@ -94,9 +93,10 @@ class ActorRecord(Record):
     options: Mapping[str, Any] = field(default_factory=dict)
     death_cause: str = ""
     outlives_home: bool = False
-    """Whether it lives on under the successor of its node, as long as it may restart."""
+    """Whether the actor fails over to its owner node's successor, provided that it may restart."""
     keeper: bytes = b""
-    """The node that has its books since its home has died: that one may be back, and die again."""
+    """The node that manages the actor since its owner node died. The actor's id does not show this,
+    because the owner node may rejoin and die again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ class JobRecord(Record):
 
 @dataclass(frozen=True, slots=True)
 class NodeRecord(Record):
-    """One node. Each of its lives has a higher `incarnation`."""
+    """The record of one node. `incarnation` increases each time that the node joins."""
 
     SCHEMA: ClassVar[int] = 2
     STATES: ClassVar[tuple[str, ...]] = ("alive", "dead")
@@ -133,12 +133,12 @@ class NodeRecord(Record):
     state: str = "alive"
     incarnation: int = 0
     role: str = "node"
-    """Of whoever is no node, a driver's: zray/protocol/roles.py."""
+    """A role from zray/protocol/roles.py. The node of a remote driver is a client or a gateway."""
     successor: bytes = b""
-    """While it lives, the node that keeps its lineage; when it is dead, the one that has its books
-    since, b"" for none."""
+    """While the node is alive, the node that replicates its lineage. After its death, the node that
+    took over from it. b"" means none."""
     inherited: Sequence[bytes] = ()
-    """The first bytes of the ids of dead nodes whose actors have lived on with it."""
+    """The id prefixes of the dead nodes whose actors this node has taken over."""
     lease_s: float = NODE_LEASE_S
     """The cluster's setting when the node joined. It is fixed for an incarnation, so the node, the
     GCS and the node's successor count the same lease even while the setting changes."""

@@ -1,10 +1,9 @@
-"""What sessions ask of the GCS, until it is done; what waits because nobody could be answered.
+"""The queue of requests between two commits, with backpressure for slow clients.
 
-What    Requests gather between two commits. Those of a peer whose way is full wait here, in their
-        order, until it takes answers again: read at once, values would be read in vain, as large
-        as users make them, and again with each repetition, while nobody else is served.
-Never   waits for one peer with another's requests; keeps more than its bounds: what is dropped will
-        be repeated by its session.
+If a peer accepts no replies, its requests are held here in order until it does. Otherwise the GCS
+would read values of any size in vain, again for each retransmission, while other clients wait. A
+slow peer never delays another peer's requests. Requests beyond the size limit are dropped, and
+their sessions retransmit them.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from collections.abc import Callable, Sequence
 from .state_machine import Request
 
 BATCH_BYTES_MAX = 64 << 20
-"""Requests that wait for one commit; and those that wait for room on the way back."""
+"""The size limit of the new requests, and separately of the held ones."""
 
 
 class Requests:
@@ -24,15 +23,15 @@ class Requests:
         self._new: list[Request] = []
         self._new_bytes = 0
         self._held: dict[bytes, list[Request]] = {}
-        """By the peer that takes no answers."""
+        """The requests of each peer that accepts no replies."""
         self._held_bytes = 0
 
     def __bool__(self) -> bool:
-        """Whether there is something to look at now, but for what is held."""
+        """Return whether there are new requests. Held ones do not count."""
         return bool(self._new)
 
     def add(self, request: Request) -> bool:
-        """Take one that has come; False where there are too many."""
+        """Queue a request. Return False if the queue is full."""
         size = _size(request)
         if self._new_bytes + size > BATCH_BYTES_MAX and self._new:
             return False
@@ -41,46 +40,50 @@ class Requests:
         return True
 
     def again(self, requests: Sequence[Request]) -> None:
-        """Have take() return these first: the last batch has not come to them."""
+        """Put requests that the last batch did not reach back at the front of the queue."""
         self._new[:0] = requests
 
-    def take(self, has_room: Callable[[bytes], bool]) -> tuple[list[Request], int]:
-        """Return what is to be done now, and how many were dropped.
+    def take(self, can_send: Callable[[bytes], bool]) -> tuple[list[Request], int]:
+        """Return the requests to execute now, and the number of dropped ones.
 
         Args:
-            has_room: whether a peer takes answers.
+            can_send: returns whether a peer accepts replies.
         """
         new, self._new, self._new_bytes = self._new, [], 0
-        room = {peer: has_room(peer) for peer in {*self._held, *(each.peer for each in new)}}
+        is_writable = {peer: can_send(peer) for peer in {*self._held, *(each.peer for each in new)}}
         taken: list[Request] = []
-        for peer in [peer for peer in self._held if room[peer]]:
+        for peer in [peer for peer in self._held if is_writable[peer]]:
             held = self._held.pop(peer)
             self._held_bytes -= sum(map(_size, held))
             taken += held
         dropped = 0
         for request in new:
-            if room[request.peer]:
+            if is_writable[request.peer]:
                 taken.append(request)
             elif not self._hold(request):
                 dropped += 1
         return taken, dropped
 
     def forget(self, peer: bytes) -> None:
-        """A peer is not there any more: drop what waits for room on its way."""
+        """Drop the held requests of a peer that is gone."""
         self._held_bytes -= sum(map(_size, self._held.pop(peer, ())))
 
     def _hold(self, request: Request) -> bool:
         held = self._held.setdefault(request.peer, [])
         if any(_repeats(request, each) for each in held):
             return True
-        # A repetition takes the place of what it repeats.
+        # A retransmission replaces the requests that it covers.
         repeated = [each for each in held if _repeats(each, request)]
         size = _size(request) - sum(map(_size, repeated))
         if self._held_bytes + size > BATCH_BYTES_MAX and self._held_bytes:
             return False
         self._held_bytes += size
-        at = held.index(repeated[0]) if repeated else len(held)
-        held[:] = [*held[:at], request, *(each for each in held[at:] if each not in repeated)]
+        position = held.index(repeated[0]) if repeated else len(held)
+        held[:] = [
+            *held[:position],
+            request,
+            *(each for each in held[position:] if each not in repeated),
+        ]
         return True
 
 
@@ -89,6 +92,6 @@ def _size(request: Request) -> int:
 
 
 def _repeats(request: Request, other: Request) -> bool:
-    """Whether all that is asked is asked by the other one too."""
+    """Return whether `other` contains all commands of `request`."""
     last, others_last = (each.first + len(each.packed) for each in (request, other))
     return request.session == other.session and other.first <= request.first and last <= others_last

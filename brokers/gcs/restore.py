@@ -1,13 +1,12 @@
-"""A new cluster with the tables of an old one: from a backup, or from the directory of one voter.
+"""Founds a new cluster from a backup, or from the directory of one voter of an old cluster.
 
-What    All former lives of nodes are ended, with their jobs and actors, so that none of them is
-        waited for, and one that runs still learns that it is over. Keys and values, functions and
-        detached placement groups go on. Entries are counted on from a number that the old cluster
-        never reached, in a term that it never had: whoever comes back with its log gets the tables.
-        ``python -m zray.brokers.gcs.restore restore|look|recover DIR [FILE]`` prints one line of
-        JSON.
-Never   asks whether the old cluster is really gone (zray/cli/backup.py does).
-Spec    docs/how-to/cluster.md, "Backups".
+All nodes, jobs and actors of the old cluster are marked dead, so the new cluster waits for none of
+them, and a node that is still running is fenced. The key-value table, functions and detached
+placement groups are kept. The log continues at an index and a term that the old cluster never
+reached, so an old voter that returns receives a snapshot.
+
+``python -m zray.brokers.gcs.restore restore|look|recover DIR [FILE]`` prints one line of JSON. The
+caller (zray/cli/backup.py) must make sure that the old cluster is really gone.
 """
 
 from __future__ import annotations
@@ -38,19 +37,18 @@ from .records import ActorRecord, JobRecord, NodeRecord
 _FORGOTTEN = frozenset((VOTERS_TABLE, RESTS))
 _OF_THE_LIVING = (job_place(b""), detached_key(b""))
 _INDEX_SHIFT = 20
-"""No cluster makes a million entries in each second of its life."""
+"""The new index is the time shifted by this: no cluster averages a million entries per second."""
 
 
 def ended(rows: Iterable[Row], revision: int, wall: float, cause: str) -> list[Row]:
-    """Return the rows with which a new cluster begins.
+    """Return the old cluster's rows with all nodes, jobs and actors marked as ended.
 
     Args:
-        rows: of the old one.
-        revision: of the changes that this makes.
+        revision: the revision for the rows that change.
         wall: wall-clock time in seconds.
-        cause: why all has ended, for people.
+        cause: the cause of death to record.
     """
-    found: list[Row] = []
+    new_rows: list[Row] = []
     for row in rows:
         table, key, entry = row
         if table in _FORGOTTEN or (table == "cluster" and key.startswith(_OF_THE_LIVING)):
@@ -58,8 +56,8 @@ def ended(rows: Iterable[Row], revision: int, wall: float, cause: str) -> list[R
         value = _ended_value(table, entry.value, wall, cause)
         if value != entry.value:
             row = Row(table, key, Entry(value, entry.create_revision, revision))
-        found.append(row)
-    return found
+        new_rows.append(row)
+    return new_rows
 
 
 def _ended_value(table: str, value: bytes, wall: float, cause: str) -> bytes:
@@ -79,26 +77,27 @@ def _ended_value(table: str, value: bytes, wall: float, cause: str) -> bytes:
 
 
 def begin(store: LoggedStore, rows: list[Row], cause: str) -> None:
-    """Have these rows, and nothing of the old cluster that still runs."""
+    """Replace the store's content with these rows, as the start of a new cluster."""
     wall = time.time()
     revision = max((row.entry.modify_revision for row in rows), default=0) + 1
     revision = max(revision, store.revision + 1)
     store.vote = Vote(max(int(wall), store.vote.term + 1))
     index = max(int(wall) << _INDEX_SHIFT, store.entries.last + (1 << _INDEX_SHIFT))
-    # Whoever comes back with the tables of the old cluster is to get those of this one.
-    former = [Group.unpack(row.entry.value) for row in rows if row.table == VOTERS_TABLE]
+    # Keep the old cluster's ids, so that an old voter that returns accepts a snapshot from this
+    # one.
+    old_configs = [Group.unpack(row.entry.value) for row in rows if row.table == VOTERS_TABLE]
     rows = ended(rows, revision, wall, cause)
-    for group in former:
-        packed = Group(clusters=group.clusters).pack()
+    for config in old_configs:
+        packed = Group(clusters=config.clusters).pack()
         rows.append(Row(VOTERS_TABLE, VOTERS_KEY, Entry(packed, revision, revision)))
     store.replace(rows, revision, index=index, term=store.vote.term)
 
 
 def restore(directory: Path, file: str) -> dict[str, Any]:
-    """Make the tables of a new cluster from a backup.
+    """Create the tables of a new cluster from a backup.
 
     Raises:
-        GcsError: there are tables already, or the file can't be used; nothing was changed.
+        GcsError: the directory already has tables, or the file is unusable. Nothing was changed.
     """
     if directory.exists() and any(directory.iterdir()):
         raise GcsError(
@@ -106,24 +105,24 @@ def restore(directory: Path, file: str) -> dict[str, Any]:
             " --dir, or start it without --restore"
         )
     rows = rows_in(read_parts(file))
-    beside = directory.with_name(f"{directory.name}.restored")
-    shutil.rmtree(beside, ignore_errors=True)  # Of an attempt that did not come to its end.
-    store = open_logged(beside)
+    staging = directory.with_name(f"{directory.name}.restored")
+    shutil.rmtree(staging, ignore_errors=True)  # An interrupted attempt may have left it.
+    store = open_logged(staging)
     try:
-        begin(store, rows, "the cluster was begun anew from a backup")
+        begin(store, rows, "the cluster was restored from a backup")
     finally:
         store.close()
     if directory.exists():
         directory.rmdir()
-    beside.rename(directory)
+    staging.rename(directory)
     return {"rows": len(rows)}
 
 
 def look(directory: Path) -> dict[str, Any]:
-    """Return how far a voter's directory is, and whom it knows; changes nothing that counts.
+    """Return a directory's last index, applied index and voters, without changing its data.
 
     Raises:
-        GcsError: a process uses it, or it has no tables.
+        GcsError: a process is using the directory, or it has no tables.
     """
     if not (directory / "data.mdb").exists():
         raise GcsError(f"{directory.parent} has no tables of a cluster")
@@ -133,22 +132,22 @@ def look(directory: Path) -> dict[str, Any]:
         return {
             "last": store.entries.last,
             "committed": store.applied,
-            "voters": [one.address for one in members if one.votes],
+            "voters": [member.address for member in members if member.votes],
         }
     finally:
         store.close()
 
 
 def recover(directory: Path) -> dict[str, Any]:
-    """Make a cluster of one voter of what a directory has.
+    """Turn a voter's directory into a new cluster with a single voter.
 
-    Entries of which it does not know whether a majority had them are made: they may have been
-    answered.
+    Entries that may be uncommitted are applied too, because clients may have received replies to
+    them.
 
     Raises:
-        GcsError: a process uses it, or it has no tables.
+        GcsError: a process is using the directory, or it has no tables.
     """
-    found = look(directory)
+    status = look(directory)
     store = open_logged(directory)
     try:
         rows = [
@@ -156,11 +155,11 @@ def recover(directory: Path) -> dict[str, Any]:
             for table in sorted(store.names())
             for key, entry in store.scan(table).entries
         ]
-        begin(store, rows, "the cluster was begun anew from what one voter had")
+        begin(store, rows, "the cluster was recovered from the tables of one voter")
     finally:
         store.close()
     forget_voter(directory)
-    return found
+    return status
 
 
 _DOES: dict[str, Callable[..., dict[str, Any]]] = {
@@ -171,15 +170,15 @@ _DOES: dict[str, Callable[..., dict[str, Any]]] = {
 
 
 def main(arguments: list[str]) -> int:
-    """Do one of them; returns the exit status."""
-    what, directory, *more = arguments
+    """Run one action and return the exit status."""
+    action, directory, *rest = arguments
     try:
-        found = _DOES[what](Path(directory), *more)
+        result = _DOES[action](Path(directory), *rest)
     except (ZrayError, OSError) as error:
         is_used = isinstance(error, GcsUnavailableError)
         print(json.dumps({"error": str(error), "is_used": is_used}))
         return 1
-    print(json.dumps(found))
+    print(json.dumps(result))
     return 0
 
 

@@ -1,13 +1,14 @@
-"""The GCS process: one poll loop round the voter.
+"""The GCS process: an event loop around a RaftNode.
 
-What    ``python -m zray.brokers gcs --dir DIR --bind ENDPOINT --ready-fd N``. Each wake drains the
-        endpoint, does everything in one commit and sends the answers; what arrives during the
-        commit is the next batch. Changes go to each watcher by the same way as its answers and not
-        by XPUB, which drops silently at its bound: here a refused send leaves the watcher at its
-        place in the history. Only this machine reaches it: the head's node brings the frames of
-        other nodes, and says whose each is.
-Never   decides: the machines do. Never unpickles. Never waits for one peer.
-Spec    docs/explanation/architecture.md, "The GCS and lineage".
+It is started as ``python -m zray.brokers gcs --dir DIR --bind ENDPOINT --ready-fd N``. Each
+iteration drains the endpoint, commits all requests together (group commit) and sends the replies.
+Requests that arrive during the commit form the next batch. The loop never blocks on a peer.
+
+Watch events use the same connection as replies. XPUB would drop them silently at its high-water
+mark, whereas a refused send leaves the watcher at its position in the history.
+
+The endpoint is reachable only from this machine. The local node proxies the frames of other nodes
+and identifies their senders, so the cluster has only one kind of port to protect.
 """
 
 from __future__ import annotations
@@ -51,11 +52,11 @@ _NOTES_MAX = 20
 
 
 class Endpoint(Link, Protocol):
-    """What the server needs of a link; see zray/net/gcs_stream.py."""
+    """The transport that the server needs; see zray/net/gcs_stream.py."""
 
     @property
     def descriptors(self) -> tuple[int, ...]:
-        """What to poll for reading."""
+        """The file descriptors to poll for reading."""
         ...
 
     def has_message(self) -> bool:
@@ -63,23 +64,23 @@ class Endpoint(Link, Protocol):
         ...
 
     def close(self, linger_ms: int = 0) -> None:
-        """Close; what is queued gets `linger_ms` to leave."""
+        """Close the endpoint, allowing `linger_ms` for queued messages to be sent."""
         ...
 
 
 class GcsServer:
-    """The GCS process.
+    """The event loop of the GCS process.
 
     Args:
-        store: the tables; closed with the server.
-        link: where it is reached; closed with the server.
-        voter_id: of the directory that has the tables.
-        address: where other nodes reach the node beside it.
-        local_node: id of that node; b"": there is none.
-        begins: whether empty tables are to begin a cluster.
-        sync_s: make a checkpoint of the store so often.
-        life: a socket whose other end belongs to who has started this process, None where it is
-            to outlive that one.
+        store: the tables. The server closes them.
+        link: the endpoint that clients connect to. The server closes it.
+        voter_id: the id that is stored in the store's directory.
+        address: the address at which other nodes reach the local node.
+        local_node: the id of the local node, or b"" if there is none.
+        bootstrap: whether to found a new cluster if the tables are empty.
+        sync_s: the interval between checkpoints of the store.
+        parent: a socket to the parent process. The server stops when it closes. With None, the
+            server outlives its parent.
 
     Raises:
         GcsError: the files are damaged.
@@ -104,7 +105,7 @@ class GcsServer:
         self.wake = Wake()
         self._store = store
         self._node = b""
-        """The connection of the node beside it, which brings what other voters say."""
+        """The connection of the local node, which also carries the Raft messages."""
         self._told: tuple[int, str, list[str]] | None = None
         self._tells_at = 0.0
         self.voter = Voter(
@@ -135,26 +136,27 @@ class GcsServer:
         )
         self._syncing.start()
 
-    def _sync(self, every_s: float) -> None:
-        is_over = False
-        while not is_over:  # At once for the first time: the life before has left work.
+    def _sync(self, interval_s: float) -> None:
+        is_stopped = False
+        # The first checkpoint is immediate, because the previous run may have left entries.
+        while not is_stopped:
             try:
                 self._store.checkpoint()
             except errors.GcsError as error:
-                self._note(f"the tables can't be brought to disk: {error}")
-            is_over = self._ended.wait(every_s)
+                self._note(f"the tables can't be synced to disk: {error}")
+            is_stopped = self._ended.wait(interval_s)
 
     def stop(self, reason: str) -> None:
-        """End run() after the commit under way; safe in a signal handler."""
+        """Make run() return after the current commit. This is safe in a signal handler."""
         self.stopping = self.stopping or reason
         self.wake.set()
 
     def run(self) -> None:
-        """Serve until stop(), then close.
+        """Serve until stop() is called, then close.
 
         Raises:
-            GcsError: the tables can't be read, or not be written for too long; started again, the
-                process may.
+            GcsError: the tables can't be read, or writes have failed for too long. A restart of the
+                process may help.
         """
         try:
             while self.stopping is None:
@@ -164,8 +166,8 @@ class GcsServer:
             self.close()
 
     def _wait(self) -> None:
-        has_some = self.voter.has_requests or self.link.has_message() or self._peers.has_put_off
-        if self._failing_since is None and has_some:
+        has_work = self.voter.has_requests or self.link.has_message() or self._peers.has_put_off
+        if self._failing_since is None and has_work:
             return
         now = time.monotonic()
         due = self.voter.next_deadline() if self._failing_since is None else now + _RETRY_S
@@ -174,7 +176,7 @@ class GcsServer:
             if descriptor == self.wake.fileno():
                 self.wake.clear()
             elif self._life is not None and descriptor == self._life.fileno():
-                # Started again, that process will want these files for another one.
+                # If the parent restarts, its new GCS process will need these files.
                 self.stop("the node that started it has ended")
 
     def _wake(self) -> None:
@@ -186,58 +188,60 @@ class GcsServer:
 
     def _hear(self, now: float) -> None:
         peers = self._peers
-        for ended in peers.broken():
-            self._ended_way(ended)
+        for disconnect in peers.broken():
+            self._ended_way(disconnect)
         for _ in range(_BATCH_MESSAGES):
             try:
-                said = peers.receive()
-                if said is None:
+                event = peers.receive()
+                if event is None:
                     break
-                self._take(said, now)
+                self._take(event, now)
             except errors.RemoteProtocolError as error:
                 self._note(f"refused a malformed message: {error}")
         if peers.take_relay_heard() and self.voter.replica is not None:
             self.voter.replica.relay_heard(now)
 
-    def _take(self, said: Heard, now: float) -> None:
-        replica = self.voter.replica
-        if isinstance(said, VoterSaid):
-            if said.frame:
-                self.voter.received(said.frame, now)
+    def _take(self, event: Heard, now: float) -> None:
+        leader = self.voter.replica
+        if isinstance(event, VoterSaid):
+            if event.frame:
+                self.voter.received(event.frame, now)
             else:
-                self.voter.lost(said.node.decode(errors="replace"), now)
-        elif isinstance(said, Here):
-            self._node, self._told = said.connection, None
-        elif isinstance(said, Ended):
-            self._ended_way(said)
-        elif replica is not None:  # Else another one leads, or nobody.
-            changes_keys = said.is_authority or not said.node
-            frame = self._permissions.screened(said.role, said.frame, changes_keys=changes_keys)
-            replica.received(said.peer, frame, now, said.node)
+                self.voter.lost(event.node.decode(errors="replace"), now)
+        elif isinstance(event, Here):
+            self._node, self._told = event.connection, None
+        elif isinstance(event, Ended):
+            self._ended_way(event)
+        elif leader is not None:  # Only the leader serves clients.
+            may_change_keys = event.is_authority or not event.node
+            frame = self._permissions.screened(
+                event.role, event.frame, changes_keys=may_change_keys
+            )
+            leader.received(event.peer, frame, now, event.node)
 
     def _speaker(self, session: bytes) -> tuple[bytes, str]:
-        replica = self.voter.replica
-        return (b"", "") if replica is None else replica.speaker(session)
+        leader = self.voter.replica
+        return (b"", "") if leader is None else leader.speaker(session)
 
     def _answer_beats(self, now: float) -> None:
-        """While a commit waits for the disk: all that is no beat waits for the commit."""
-        peers, replica = self._peers, self.voter.replica
-        if replica is None or not self.voter.consensus.is_alone:
-            return  # Who leads is not known before others have answered.
-        for ended in peers.broken():
-            peers.put_off(ended)
+        """Answer heartbeats while a commit waits for the disk, and defer all other events."""
+        peers, leader = self._peers, self.voter.replica
+        if leader is None or not self.voter.consensus.is_alone:
+            return  # With other voters, a reply needs a ReadIndex round first.
+        for disconnect in peers.broken():
+            peers.put_off(disconnect)
         for _ in range(_BATCH_MESSAGES):
             try:
-                said = peers.next()
-                if said is None:
+                event = peers.next()
+                if event is None:
                     break
-                answer = None
-                if isinstance(said, Said):
-                    answer = replica.renewed_early(said.peer, said.frame, now)
-                if isinstance(said, Said) and answer is not None:
-                    peers.send(said.peer, answer)
+                reply = None
+                if isinstance(event, Said):
+                    reply = leader.renewed_early(event.peer, event.frame, now)
+                if isinstance(event, Said) and reply is not None:
+                    peers.send(event.peer, reply)
                 else:
-                    peers.put_off(said)
+                    peers.put_off(event)
             except errors.RemoteProtocolError as error:
                 self._note(f"refused a malformed message: {error}")
 
@@ -246,36 +250,38 @@ class GcsServer:
             self.link.send(self._node, VOTER, address.encode(), frame)
 
     def _tell_who_leads(self, now: float) -> None:
-        """Tell the node beside this process at each change: [term, leader, voters].
+        """Send [term, leader, voters] to the local node whenever it changes.
 
-        While another one leads that is the only sign of life that there is: so it is repeated.
+        A follower repeats the message periodically, because it is the node's only sign that this
+        process is alive.
         """
-        news = self.voter.news
+        leader_info = self.voter.news
         is_due = self.voter.replica is None and now >= self._tells_at
-        if self._node and (news != self._told or is_due):
-            self._told, self._tells_at = news, now + _TELL_S
-            self.link.send(self._node, b"", packb(news))
+        if self._node and (leader_info != self._told or is_due):
+            self._told, self._tells_at = leader_info, now + _TELL_S
+            self.link.send(self._node, b"", packb(leader_info))
 
-    def _ended_way(self, ended: Ended) -> None:
-        replica = self.voter.replica
-        if replica is None:
+    def _ended_way(self, event: Ended) -> None:
+        leader = self.voter.replica
+        if leader is None:
             return
-        if ended.is_dead:
-            replica.disconnected(ended.peer)
+        if event.is_dead:
+            leader.disconnected(event.peer)
         else:
-            replica.unlinked(ended.peer)
+            leader.unlinked(event.peer)
 
     def _watch_failures(self, now: float) -> None:
-        """End a process whose commits keep failing, or one that LMDB serves no more after one."""
-        replica = self.voter.replica
-        if self._store.is_stuck or (replica is not None and replica.machine.is_stale):
-            # Its sessions are not known here any more, and must not be told so: the next one can.
+        """Raise, to end the process, if commits keep failing or the tables are unreadable."""
+        leader = self.voter.replica
+        if self._store.is_stuck or (leader is not None and leader.machine.is_stale):
+            # The sessions are lost from memory. Exit instead of telling clients so: the next
+            # process can load them.
             raise errors.GcsUnavailableError("a commit has failed, and the tables can't be read")
-        if replica is None or not replica.failed_commits:
+        if leader is None or not leader.failed_commits:
             self._failing_since = None
         elif self._failing_since is None:
             self._failing_since = now
-            self._note("a commit has failed; nothing of it happened, and it is tried again")
+            self._note("a commit has failed without any effect, and will be retried")
         elif now - self._failing_since > _FAILING_S_MAX:
             raise errors.GcsUnavailableError(
                 f"no commit has succeeded for {_FAILING_S_MAX} s; make room on the disk"
@@ -287,7 +293,7 @@ class GcsServer:
             print(text)
 
     def close(self) -> None:
-        """Close the link and the tables; what was answered is on disk."""
+        """Close the endpoint and the tables. Every acknowledged write is on disk."""
         self._ended.set()
         self._syncing.join()
         self._relief.close()
@@ -309,27 +315,28 @@ def serve(
     local_node: bytes = b"",
     begins: bool = True,
 ) -> int:
-    """Run the GCS until it is stopped; report on ready_fd first. Returns the exit status.
+    """Run the GCS until it is stopped, and return the exit status.
 
     Args:
-        directory: where the tables are; made if need be.
-        bind: where it is to be reached, "ipc://PATH".
-        ready_fd: gets one line of JSON.
-        life_fd: a socket whose other end belongs to who has started this process: nothing is
-            touched before a byte has come by it, BEGINS or JOINS.
-        address: where other nodes reach the node beside this process.
-        local_node: id of that node; b"": there is none.
-        begins: an empty directory begins a cluster; else it waits for a leader to take it in.
+        directory: the directory of the tables, which is created if necessary.
+        bind: the endpoint to listen on, "ipc://PATH".
+        ready_fd: receives one line of JSON when the GCS has started or failed to start.
+        parent_fd: a socket to the parent process. The GCS touches no file until START_BOOTSTRAP or
+            START_JOIN arrives on it.
+        address: the address at which other nodes reach the local node.
+        local_node: the id of the local node, or b"" if there is none.
+        bootstrap: whether an empty directory founds a new cluster. Otherwise the GCS waits for a
+            leader to add it.
     """
     store: LoggedStore | None = None
-    life = None if life_fd is None else socket.socket(fileno=life_fd)
-    if life is not None:
-        word = life.recv(1)
-        if not word:
+    parent = None if life_fd is None else socket.socket(fileno=life_fd)
+    if parent is not None:
+        start_signal = parent.recv(1)
+        if not start_signal:
             return 0
-        begins = begins and word != JOINS
+        begins = begins and start_signal != JOINS
     try:
-        # Before it is bound: who does not get the files must not get the address either.
+        # Lock the files before binding: a process that can't get them must not take the address.
         store = recovered(Path(directory), partial(_opened, directory))
         voter_id = voter_of(Path(directory))
         link = GcsEndpoint(bind, goes_first=is_renewal)
@@ -340,7 +347,7 @@ def serve(
             address=address,
             local_node=local_node,
             begins=begins,
-            life=life,
+            life=parent,
         )
     except (errors.ZrayError, OSError) as error:
         if store is not None:
@@ -360,7 +367,7 @@ def serve(
     _write_report(directory, report)
     _report(report, ready_fd)
     print(f"the GCS serves {directory} at {link.endpoint}, pid {os.getpid()}")
-    gc.freeze()  # Modules and what was loaded stay: no collection need look at them.
+    gc.freeze()  # Modules and loaded data stay for good, so the garbage collector can skip them.
     try:
         server.run()
     except errors.GcsError as error:
@@ -380,13 +387,13 @@ def _opened(directory: str) -> LoggedStore:
 
 
 def _write_report(directory: str, report: dict[str, Any]) -> None:
-    """Say who serves, for people and tests; whole, or as it was."""
+    """Atomically write gcs.json, which identifies this process to operators and tests."""
     path = Path(directory, "gcs.json")
     try:
-        fresh = path.with_suffix(".new")
-        fresh.write_text(json.dumps(report))
-        fresh.replace(path)
-    except OSError as error:  # A full disk does not keep it from serving what is there.
+        temporary = path.with_suffix(".new")
+        temporary.write_text(json.dumps(report))
+        temporary.replace(path)
+    except OSError as error:  # A full disk must not keep the GCS from serving reads.
         print(f"{path} can't be written: {error}")
 
 
@@ -394,5 +401,5 @@ def _report(report: dict[str, Any], ready_fd: int) -> None:
     try:
         os.write(ready_fd, json.dumps(report).encode() + b"\n")
     except BrokenPipeError:
-        print("nobody waits for the GCS's report")
+        print("no process is waiting for the GCS's startup report")
     os.close(ready_fd)

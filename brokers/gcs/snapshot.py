@@ -1,9 +1,9 @@
-"""The tables on their way to a voter that lacks more than the log has.
+"""Raft snapshots: the transfer of all tables to a follower that lacks compacted entries.
 
-What    They go page by page, each when the one before it has arrived, while others write to them.
-        With the last page comes what was changed meanwhile: put over the pages, it makes all of
-        them the tables as of one entry. Only then they take the place of what the voter had.
-Never   holds up who leads for more than a page; leaves a voter with half of the tables.
+The leader reads the live tables in chunks, without blocking writers, and sends each chunk when the
+previous one is acknowledged. The last chunk also carries the changes made during the transfer.
+Applied to the chunks, they give the tables as of one log entry. The follower replaces its tables
+only then, atomically.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from ..storage.store import Change, Entry, Row, State
 
 PAGE_BYTES = 256 << 10
 _STEP = 8
-"""So many rows are looked at together at the most: some are large."""
+"""The maximum number of rows per scan. It is small because rows can be large."""
 
 
 class Copied(State, Protocol):
-    """What this needs of the tables; see brokers/storage/wal_store.py."""
+    """The part of the store that a snapshot reads; see brokers/storage/wal_store.py."""
 
     @property
     def revision(self) -> int:
@@ -29,12 +29,12 @@ class Copied(State, Protocol):
 
     @property
     def applied(self) -> int:
-        """The index of the last entry whose changes were made."""
+        """The index of the last applied entry."""
         ...
 
     @property
     def entries(self) -> Entries:
-        """The last entries."""
+        """The in-memory tail of the log."""
         ...
 
     def names(self) -> set[str]:
@@ -49,37 +49,31 @@ class Copied(State, Protocol):
 def page_of(
     store: Copied, names: list[str], after: bytes
 ) -> tuple[list[tuple[str, bytes, bytes, int, int]], list[str], bytes]:
-    """Return the next rows, and where to go on: which tables are left, behind which key.
+    """Return the next chunk of rows, and the new values of `names` and `after`.
 
-    One of them may be as large as a value can be, and no more: a frame has room for that.
+    A chunk exceeds CHUNK_BYTES by at most one value, so it always fits into a frame.
 
     Args:
-        store: the tables.
-        names: of those that are left.
+        names: the tables that remain to be read.
         after: the last key that was read in the first of them.
     """
     rows: list[tuple[str, bytes, bytes, int, int]] = []
     size = 0
     while names and size < PAGE_BYTES:
-        found = store.scan(names[0], limit=min(_STEP, 1 + len(rows)), after=after)
-        for key, entry in found.entries:
+        page = store.scan(names[0], limit=min(_STEP, 1 + len(rows)), after=after)
+        for key, entry in page.entries:
             if size >= PAGE_BYTES:
                 return rows, names, after
             rows.append((names[0], key, entry.value, entry.create_revision, entry.modify_revision))
             size += len(key) + len(entry.value)
             after = key
-        if not found.more:
+        if not page.more:
             names, after = names[1:], b""
     return rows, names, after
 
 
 class OutgoingTables:
-    """What one voter is being sent.
-
-    Args:
-        store: the tables.
-        now: monotonic time in seconds, as in every method.
-    """
+    """The state of one snapshot transfer at the leader. `now` is monotonic time in seconds."""
 
     def __init__(self, store: Copied, now: float) -> None:
         self._store = store
@@ -87,38 +81,39 @@ class OutgoingTables:
         self._names = sorted(store.names())
         self._after = b""
         self.number = -1
-        """Of the page that is under way."""
+        """The number of the chunk in flight."""
         self.fields: list[Any] = []
-        """That page."""
+        """The fields of its INSTALL_SNAPSHOT message."""
         self.sent_at = now
         self.nbytes = 0
         self.is_last = False
 
     def turn(self) -> None:
-        """Go on to the next page.
+        """Read the next chunk.
 
         Raises:
-            GcsCompactedError: so much was changed meanwhile that it has to begin anew.
+            GcsCompactedError: the history no longer has all changes since the first chunk, so the
+                transfer must start again.
         """
         rows, self._names, self._after = page_of(self._store, self._names, self._after)
         self.number += 1
         self.is_last = not self._names
         changes = self._store.changes_since(self._since) if self.is_last else None
-        last, store = self._store.applied, self._store
-        place = (last, store.entries.term_at(last), store.revision)
-        self.fields = [self.number, *place, rows, changes]
+        last_index, store = self._store.applied, self._store
+        position = (last_index, store.entries.term_at(last_index), store.revision)
+        self.fields = [self.number, *position, rows, changes]
         self.nbytes = sum(len(key) + len(value) for _table, key, value, _created, _modified in rows)
 
 
 class IncomingTables:
-    """What a voter has got of them."""
+    """The chunks of a snapshot that a follower has received so far."""
 
     def __init__(self) -> None:
         self._next = 0
         self._rows: dict[tuple[str, bytes], Entry] = {}
 
     def take(self, number: int, rows: Iterable[Any]) -> bool:
-        """Take a page; returns whether it was the next one."""
+        """Add a chunk if it is the next one in order, and return whether it was."""
         if number == 0:
             self._next = 0
             self._rows.clear()
@@ -130,7 +125,7 @@ class IncomingTables:
         return True
 
     def finish(self, changes: Iterable[Any]) -> list[Row]:
-        """Return all rows as these last changes leave them."""
+        """Apply the changes made during the transfer, and return all rows."""
         for revision, table, key, value, created in map(Change._make, changes):
             if value is None:
                 self._rows.pop((table, key), None)

@@ -1,8 +1,7 @@
-"""The commands of the GCS, done by a node in its own process.
+"""Runs GCS commands on a node's local tables, inside the node's own process.
 
-What    run() applies the rules that the GCS applies, in a commit of their own; what only reads
-        needs none.
-Never   decides; checks fields (commands.py): who calls has made them.
+The handlers are those of the GCS (apply.py). The fields are not validated, because the node builds
+them itself.
 """
 
 from __future__ import annotations
@@ -23,15 +22,15 @@ _PAGE_LEN = 1_000
 def run(
     store: Writable, commands: Iterable[tuple[str, tuple[Any, ...]]], now: float = 0.0
 ) -> list[Any]:
-    """Do commands, each after the one before it, in one commit; returns their results.
+    """Run commands in order in one commit, and return their results.
 
     Args:
-        store: written by nobody else.
-        commands: the name and the fields of each, which are what commands.py says.
+        store: the tables, which must have no other writer.
+        commands: the name and the fields of each command, as commands.py defines them.
         now: wall-clock time in seconds.
 
     Raises:
-        GcsError: a command is refused, or the store can't be written; none has happened.
+        GcsError: a command is refused, or the store can't be written. No command took effect.
     """
     state = Overlay(store)
     results = []
@@ -46,40 +45,40 @@ def run(
 
 
 def read(state: State, name: str, *fields: Any) -> Any:
-    """Return the result of a command that changes nothing.
+    """Return the result of a read-only command.
 
     Raises:
-        GcsError: it is refused, or the store can't be read.
+        GcsError: the command is refused, or the store can't be read.
     """
     return RULES[name](state, fields, 0.0)[0]
 
 
 def read_all(state: State, name: str, *fields: Any) -> list[Any]:
-    """Return all that a command lists page by page; `fields` are those before a page's."""
-    found: list[Any] = []
+    """Return all pages of a list command. `fields` excludes the limit and the cursor."""
+    items: list[Any] = []
     after: bytes | None = b""
     while after is not None:
         page, after = read(state, name, *fields, _PAGE_LEN, after)
-        found += page
-    return found
+        items += page
+    return items
 
 
-def function_of(state: State, name: bytes) -> bytes | None:
+def function_of(state: State, function_id: bytes) -> bytes | None:
     """Return the code of a function by its hash, or None.
 
     Raises:
-        GcsError: a part is missing or damaged.
+        GcsError: a chunk is missing or damaged.
     """
-    found = read(state, "FUNCTION_GET", name, 0)
-    if found is None:
+    head = read(state, "FUNCTION_GET", function_id, 0)
+    if head is None:
         return None
-    code_bytes, first = found
+    code_bytes, first = head
     code: bytes = first
     if code_bytes > len(first):
         # All chunks but the last are as long as the first.
         count = -(-code_bytes // len(first))
-        rest = [read(state, "FUNCTION_GET", name, index)[1] for index in range(1, count)]
+        rest = [read(state, "FUNCTION_GET", function_id, index)[1] for index in range(1, count)]
         code = b"".join((first, *rest))
-    if code_hash(code) != name:
-        raise GcsError(f"code {name.hex()} is damaged in the tables of this node")
+    if code_hash(code) != function_id:
+        raise GcsError(f"code {function_id.hex()} is damaged in the tables of this node")
     return code

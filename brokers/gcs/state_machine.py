@@ -1,13 +1,33 @@
-"""The state machine of the GCS: commands of many sessions, in batches, each exactly once.
+"""The GCS state machine: executes the commands of client sessions exactly once, in batches.
 
-What    A batch of requests becomes one call of Store.commit, so that it is durable whole or
-        not at all; the answers of its writes are part of it. A session numbers its commands, and
-        they happen in that order: one that comes too early is refused with the number expected,
-        one that comes again gets the answer it had. Reads are answered from the state after the
-        commit, and are done again when they are asked again. A batch ends where it is large enough:
-        what is left of it begins the next one, so that no commit holds up the beats of nodes.
-Never   reads a clock; answers before the commit; forgets an answer that was not acknowledged.
-Spec    docs/explanation/architecture.md, "The GCS and lineage".
+A client that gets no reply can't know whether its command ran, so it retransmits, possibly to a new
+leader. Commands such as JOIN are not idempotent. The state machine therefore deduplicates them with
+client sessions, as in section 6.3 of the Raft thesis.
+
+A client numbers the commands of its session from 1, and the first must be SESSION_OPEN. Each
+request also acknowledges the replies that have arrived. By its sequence number, a command is:
+
+- the next one: it runs. The reply to a write is stored in the table "answers", in the same commit
+  as the write itself.
+- a duplicate: a write gets its stored reply, and a read runs again.
+- too early: an earlier request was lost, and EXPECTED tells the client where to resume.
+
+A malformed or refused command uses up its number too, so the session can continue. JOIN binds a
+session to an incarnation of a node. Once that incarnation is dead, the session is fenced and all
+its new commands fail.
+
+begin() evaluates a batch against a WriteBatch and returns the changes. The caller commits them
+atomically and calls finish(), which runs the reads on the committed state and returns the replies.
+If the commit fails, the caller calls rollback(), which reloads the sessions from the store.
+
+Invariants:
+
+- No reply is sent before its commit.
+- A stored reply is kept until the client acknowledges it or the session expires. A session with too
+  many unacknowledged replies executes no new commands (backpressure).
+- A batch is limited in commands and bytes, so no commit delays heartbeats for long. The remaining
+  commands start the next batch.
+- A batch has at most one change of the Raft configuration.
 """
 
 from __future__ import annotations
@@ -30,21 +50,21 @@ from .records import NodeRecord
 from .wire import ANSWERS, EXPECTED, REFUSED, SESSION_BYTES
 
 ANSWERS_LEN_MAX = 8192
-"""Answers remembered for one session; further commands wait until some are acknowledged."""
+"""The replies stored per session. Further commands wait until some are acknowledged."""
 
 ANSWERS_BYTES_MAX = 16 << 20
 
 READ_BYTES_MAX = 8 << 20
-"""So much is read at once, but for the last value: what follows it is read in the next batch."""
+"""A batch stops reading once it exceeds this size. The remaining reads go into the next batch."""
 
 COMMIT_BYTES_MAX = 1 << 20
-"""A batch ends with the command whose writes take it beyond."""
+"""A batch ends with the command whose writes reach this size."""
 
 COMMIT_COMMANDS_MAX = 500
-"""They take 10 to 20 ms, and so do as many changes."""
+"""The limit on the commands, and on the changes, of one batch. This many take 10 to 20 ms."""
 
 _OF_ONE_NODE = ("JOIN", "LEAVE", "SUCCESSOR")
-"""What a node says of itself alone; its id is the first field."""
+"""The commands that a node may issue only about itself. The first field is its id."""
 
 _OF_VOTERS = ("VOTERS", "VOTER_LEAD", "BACKUP")
 
@@ -57,16 +77,16 @@ OfVoters = Callable[[Command], Any]
 
 
 def no_voters(command: Command) -> Any:
-    """Refuse what is asked of voters where there are none."""
+    """Refuse a Raft command, for tables that are not replicated."""
     raise GcsError(f"{command.name} is refused: these tables have no voters")
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """Commands of one session in their order, as they came: `packed` has one command each.
+    """Consecutive commands of one session. Each item of `packed` is one serialized command.
 
-    `acknowledged`: every answer to a lower number has arrived. `first` is the number of packed[0].
-    `node` is the node it comes from, b"" where nobody but the peer itself says which.
+    `first` is the sequence number of packed[0]. The client has received all replies below
+    `acknowledged`. `node` is the sender's node id if a proxy vouches for it, else b"".
     """
 
     peer: bytes
@@ -79,10 +99,11 @@ class Request:
 
 @dataclass(slots=True)
 class Session:
-    """What is remembered of a session.
+    """The deduplication state of one session.
 
-    `next` is the number of the command it will do next; `answers` those of its writes that were
-    not acknowledged; `blobs` where the store keeps them, with the last number in each.
+    `next` is the sequence number of the next command to execute. `replies` holds the unacknowledged
+    replies to writes. `blobs` maps the key of each stored row of replies to the last sequence
+    number in it.
     """
 
     next: int = 1
@@ -94,12 +115,12 @@ class Session:
     blobs: dict[bytes, int] = field(default_factory=dict)
 
     def acknowledge(self, number: int) -> None:
-        """Forget the answers to lower numbers; they have arrived."""
+        """Drop the replies below this sequence number, which the client has received."""
         if number <= self.acknowledged:
             return
         self.acknowledged = number
         self.next = max(self.next, number)
-        # In order of number, so those to forget are the first.
+        # The replies are ordered by sequence number, so the acknowledged ones come first.
         for first in list(self.answers):
             if first >= number:
                 break
@@ -108,11 +129,11 @@ class Session:
 
 @dataclass(slots=True)
 class Round:
-    """What one batch has done: messages to send as (peer, kind, fields), changes, revision.
+    """The result of one batch: the replies as (peer, kind, fields), the changes and the revision.
 
-    `again` is what it has not come to: to be run next, before all that has come since. `internal`
-    is how many of the replica's own commands it has come to, and `rest` those that go on with what
-    these have left.
+    `deferred` holds the requests that the batch did not reach; they must run before any newer ones.
+    `internal` is the number of internal commands that ran, and `continuations` holds the commands
+    for their next slices.
     """
 
     replies: list[tuple[bytes, int, list[Any]]] = field(default_factory=list)
@@ -125,48 +146,49 @@ class Round:
     repeated: int = 0
 
 
-def _size(answer: list[Any]) -> int:
-    return 64 + _bytes_in(answer[1])
+def _size(reply: list[Any]) -> int:
+    return 64 + _bytes_in(reply[1])
 
 
 def _bytes_in(value: Any) -> int:
-    """Return how many there are in a result, which may have its values in rows."""
+    """Return the total size of the byte strings in a result, including nested ones."""
     if isinstance(value, (list, tuple)):
         return sum(map(_bytes_in, value))
     return len(value) if isinstance(value, bytes) else 0
 
 
 class StateMachine:
-    """The sessions, and the tables behind them.
+    """The client sessions, on top of the tables.
 
     Args:
-        store: its only writer is this machine.
-        of_voters: answers the reads that are about the voters, and not about the tables; raises
-            GcsError for a VOTER_REMOVE that is unsafe now.
+        store: the tables, which must have no other writer.
+        raft_handler: answers the reads that concern Raft and not the tables. It raises GcsError for
+            a VOTER_REMOVE that is unsafe now.
 
     Raises:
         GcsError: the store is damaged.
     """
 
-    def __init__(self, store: Store, of_voters: OfVoters = no_voters) -> None:
+    def __init__(self, store: Store, raft_handler: OfVoters = no_voters) -> None:
         self._store = store
-        self.of_voters = of_voters
+        self.of_voters = raft_handler
         self.sessions: dict[bytes, Session] = {}
         self.alive: dict[bytes, int] = {}
-        """Incarnation of each living node."""
+        """The incarnation of each living node."""
         self._batch: _Batch | None = None
-        """Worked out, and not committed yet."""
+        """The batch that is evaluated but not yet committed."""
         self.is_stale = False
-        """A commit has failed, and what is durable can't be read since: nothing here is true."""
+        """Whether the in-memory state is invalid: a batch failed and the reload has not succeeded.
+        """
         self._load()
 
     def _load(self) -> None:
-        """Read what is durable; also after a commit that failed, whose batch never was."""
+        """Load the sessions and the living nodes from the store, at startup or after a failure."""
         self.is_stale = True
         self.sessions.clear()
         self.alive.clear()
         for key, entry in self._all(_TABLE):
-            schema, acknowledged, node, incarnation, answers = unpackb(entry.value)
+            schema, acknowledged, node, incarnation, replies = unpackb(entry.value)
             if schema != _SCHEMA:
                 raise GcsError(
                     f"answers of schema {schema} cannot be read by this release, which knows "
@@ -175,7 +197,7 @@ class StateMachine:
             session = self.sessions.setdefault(key[:SESSION_BYTES], Session())
             if incarnation:
                 session.node, session.incarnation = node, incarnation
-            for number, ok, value in answers:
+            for number, ok, value in replies:
                 session.answers[number] = [ok, value]
                 session.answer_bytes += _size([ok, value])
                 session.next = number + 1
@@ -201,26 +223,26 @@ class StateMachine:
     def begin(
         self, requests: Sequence[Request], internal: Sequence[Command], now: float
     ) -> Sequence[Change]:
-        """Work out a batch, and return what it changes; finish() or forget() comes next.
+        """Evaluate a batch and return its changes. finish() or rollback() must follow.
 
         Args:
-            requests: in the order in which they came.
-            internal: the replica's own commands, done first.
-            now: wall-clock time of the batch, in seconds.
+            requests: the clients' requests in order of arrival.
+            internal: the leader's own commands, which run first.
+            now: the wall-clock time of the batch, in seconds.
 
         Raises:
-            GcsError: the store could not be read; nothing of the batch has happened.
+            GcsError: the store could not be read. The batch had no effect.
         """
-        assert self._batch is None, "a batch is worked out on what is committed"
+        assert self._batch is None, "the previous batch is not finished"
         if self.is_stale:
             self._load()
-        self.is_stale = True  # Until it is worked out whole.
+        self.is_stale = True  # This stays set if the evaluation raises.
         self._batch = self._work_out(requests, internal, now)
         self.is_stale = False
         return self._batch.overlay.changes
 
     def finish(self) -> Round:
-        """The store has made the changes of the batch: return what to tell whom."""
+        """Run the reads of the committed batch, and return its result."""
         batch, self._batch = self._batch, None
         assert batch is not None
         batch.read(self._store)
@@ -229,17 +251,17 @@ class StateMachine:
         return batch.round
 
     def forget(self) -> None:
-        """The store has not made them: nothing of the batch has happened."""
+        """Discard a batch whose commit failed, and reload the sessions."""
         self._batch = None
         self.is_stale = True
-        # A store that can't be written may not be readable either; the next batch tries again.
+        # A store that can't be written may not be readable either. The next batch tries again.
         with contextlib.suppress(GcsError):
             self._load()
 
     def _work_out(
         self, requests: Sequence[Request], internal: Sequence[Command], now: float
     ) -> _Batch:
-        """Return a batch whose changes are known; none has happened."""
+        """Return an evaluated batch, without writing to the store."""
         with self._store.reader() as reader:
             batch = _Batch(self, Overlay(self._store, reader.get), now)
             for command in internal:
@@ -252,27 +274,31 @@ class StateMachine:
         return batch
 
     def ended_nodes(self) -> list[bytes]:
-        """Return the nodes of which a life has ended, also where they have another one by now."""
+        """Return the nodes that have a dead incarnation, including those that have rejoined."""
         return [node for node, _entry in self._all("nodes") if self.alive.get(node) != 1]
 
     def is_fenced(self, session: Session) -> bool:
-        """Whether the life of the node that this session speaks for has ended."""
+        """Return whether the session is bound to a dead incarnation of a node."""
         return bool(session.node) and self.alive.get(session.node) != session.incarnation
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant does not hold."""
-        for name, session in self.sessions.items():
+        """Raise AssertionError if an invariant is violated."""
+        for session_id, session in self.sessions.items():
             numbers = list(session.answers)
-            assert numbers == sorted(numbers), f"{name.hex()}: answers out of order"
+            assert numbers == sorted(numbers), f"{session_id.hex()}: answers out of order"
             assert all(session.acknowledged <= number < session.next for number in numbers)
             assert session.answer_bytes == sum(map(_size, session.answers.values()))
             assert session.acknowledged <= session.next
-            assert session.blobs, f"{name.hex()}: a session without a trace would be forgotten"
-            stored = dict(self._store.scan(_TABLE, name).entries)
-            assert stored.keys() == session.blobs.keys(), f"{name.hex()}: blobs differ"
+            assert session.blobs, (
+                f"{session_id.hex()}: a session without a stored row would be lost on restart"
+            )
+            stored = dict(self._store.scan(_TABLE, session_id).entries)
+            assert stored.keys() == session.blobs.keys(), f"{session_id.hex()}: blobs differ"
             blobs = (unpackb(entry.value) for entry in stored.values())
-            durable = {number for *_header, answers in blobs for number, *_answer in answers}
-            assert session.answers.keys() <= durable, f"{name.hex()}: an answer only in memory"
+            durable = {number for *_header, replies in blobs for number, *_answer in replies}
+            assert session.answers.keys() <= durable, (
+                f"{session_id.hex()}: an answer only in memory"
+            )
         living = {
             key: record.incarnation
             for key, entry in self._store.scan("nodes").entries
@@ -282,30 +308,31 @@ class StateMachine:
 
 
 class _Batch:
-    """One batch in the making: mutates sessions, which are loaded again if its commit fails."""
+    """A batch under evaluation. It mutates the sessions, which are reloaded if the commit fails."""
 
-    def __init__(self, machine: StateMachine, overlay: Overlay, now: float) -> None:
+    def __init__(self, machine: StateMachine, write_batch: Overlay, now: float) -> None:
         self._machine = machine
-        self.overlay = overlay
+        self.overlay = write_batch
         self._now = now
         self.round = Round()
         self._new: dict[bytes, list[list[Any]]] = {}
         self._reads: list[tuple[list[Any], Command]] = []
         self._answered: list[tuple[Request, int, list[list[Any]]]] = []
-        """Requests, the number of the first answer to each, and the answers."""
+        """For each request: the request, the sequence number of its first reply, and its replies.
+        """
         self._left: list[Request] = []
-        """What it has not come to."""
+        """The requests that did not fit into this batch."""
         self._changes_group = False
 
     def is_full(self) -> bool:
-        """Whether what follows is left for the next batch."""
+        """Return whether further commands must wait for the next batch."""
         if self._changes_group:
-            return True  # One vote is given or taken at a time.
+            return True  # Raft allows only one configuration change at a time.
         done = max(self.round.commands + self.round.internal, len(self.overlay.changes))
         return done >= COMMIT_COMMANDS_MAX or self.overlay.nbytes >= COMMIT_BYTES_MAX
 
     def internal(self, command: Command) -> None:
-        """Do a command of the replica's own."""
+        """Run one of the leader's own commands."""
         result, writes = apply(self.overlay, command, self._now)
         self.overlay.write(writes)
         self.round.internal += 1
@@ -313,11 +340,11 @@ class _Batch:
         if command.name in IN_SLICES and result is not None:
             self.round.rest.append(Command(command.name, result))
         if command.name == "SESSION_END":
-            for name in command.fields[0]:
-                self._machine.sessions.pop(name, None)
+            for session_id in command.fields[0]:
+                self._machine.sessions.pop(session_id, None)
 
     def take(self, request: Request) -> None:
-        """Do what is new of a request, and answer all of it that is not acknowledged."""
+        """Run the new commands of a request, and reply to all its unacknowledged ones."""
         if self.is_full():
             self._left.append(request)
             return
@@ -325,7 +352,7 @@ class _Batch:
         session = sessions.get(request.session)
         if session is None:
             if request.acknowledged <= 1 and request.first > 1:
-                # Its beginning was lost on the way: the session has had no answer yet.
+                # The session has had no reply yet, so its first request was lost in transit.
                 self._reply(request, EXPECTED, [1])
                 return
             if not _opens(request):
@@ -337,61 +364,63 @@ class _Batch:
             self._reply(request, EXPECTED, [session.next])
             return
         start = max(request.first, session.acknowledged)
-        answers: list[list[Any]] = []
+        replies: list[list[Any]] = []
         for number, packed in enumerate(request.packed[start - request.first :], start):
-            full = (
+            is_session_full = (
                 len(session.answers) >= ANSWERS_LEN_MAX or session.answer_bytes >= ANSWERS_BYTES_MAX
             )
-            if full and number >= session.next:
+            if is_session_full and number >= session.next:
                 break
             if self.is_full():
                 done = number - request.first
                 self._left.append(replace(request, first=number, packed=request.packed[done:]))
                 request = replace(request, packed=request.packed[:done])
                 break
-            answers.append(self._answer(request, session, number, packed))
-        if answers:
-            self._answered.append((request, start, answers))
-            self._reply(request, ANSWERS, [start, answers])
+            replies.append(self._answer(request, session, number, packed))
+        if replies:
+            self._answered.append((request, start, replies))
+            self._reply(request, ANSWERS, [start, replies])
 
     def _reply(self, request: Request, kind: int, fields: list[Any]) -> None:
         self.round.replies.append((request.peer, kind, [request.session, *fields]))
 
     def _answer(self, request: Request, session: Session, number: int, packed: bytes) -> list[Any]:
-        """Return the answer to one command, which is filled after the commit if it reads."""
-        name = request.session
+        """Return the reply to one command. For a read, run_reads() fills it in after the commit."""
+        session_id = request.session
         self.round.commands += 1
-        remembered = session.answers.get(number)
-        if remembered is not None:
+        stored = session.answers.get(number)
+        if stored is not None:
             self.round.repeated += 1
-            return remembered
+            return stored
         repeated = number < session.next
         session.next = max(session.next, number + 1)
         try:
-            command, row = _command(packed)
+            command, spec = _command(packed)
         except RemoteProtocolError as error:
-            # The number is used up: a stream that stopped here could never go on.
-            return self._keep(name, session, number, [False, ["malformed", str(error)]])
-        if row.effect == "read":
-            answer: list[Any] = [True, None]
+            # The command uses up its sequence number. Otherwise the session could never continue.
+            return self._keep(session_id, session, number, [False, ["malformed", str(error)]])
+        if spec.effect == "read":
+            reply: list[Any] = [True, None]
             if self._machine.is_fenced(session):
                 return _fenced(session)
-            self._reads.append((answer, command))
-            return answer
+            self._reads.append((reply, command))
+            return reply
         if repeated:
-            return [False, ["malformed", f"number {number} was a read, and is now {row.name}"]]
+            return [False, ["malformed", f"number {number} was a read, and is now {spec.name}"]]
         if self._machine.is_fenced(session):
-            return self._keep(name, session, number, _fenced(session))
+            return self._keep(session_id, session, number, _fenced(session))
         if request.node and command.name in _OF_ONE_NODE and command.fields[0] != request.node:
-            return self._keep(name, session, number, _not_its_own(command, request.node))
-        return self._keep(name, session, number, self._write(session, command))
+            return self._keep(session_id, session, number, _not_its_own(command, request.node))
+        return self._keep(session_id, session, number, self._write(session, command))
 
-    def _keep(self, name: bytes, session: Session, number: int, answer: list[Any]) -> list[Any]:
+    def _keep(
+        self, session_id: bytes, session: Session, number: int, reply: list[Any]
+    ) -> list[Any]:
         if number not in session.answers and number == session.next - 1:
-            session.answers[number] = answer
-            session.answer_bytes += _size(answer)
-            self._new.setdefault(name, []).append([number, *answer])
-        return answer
+            session.answers[number] = reply
+            session.answer_bytes += _size(reply)
+            self._new.setdefault(session_id, []).append([number, *reply])
+        return reply
 
     def _write(self, session: Session, command: Command) -> list[Any]:
         try:
@@ -400,14 +429,14 @@ class _Batch:
             result, writes = apply(self.overlay, command, self._now)
             self.overlay.write(writes)
         except (GcsUnavailableError, DamagedError):
-            raise  # Remembered as its answer, a fault of the disk would stay when that is over.
+            raise  # A disk error is transient, so it must not be stored as the command's reply.
         except Exception as error:
             return _failed(error)
         self._note(command, result, session)
         return [True, result]
 
     def _note(self, command: Command, result: Any, session: Session | None) -> None:
-        """Follow which nodes are alive, and whose life a session speaks for."""
+        """Track configuration changes, the living nodes, and the incarnation of each session."""
         alive = self._machine.alive
         self._changes_group |= command.name in OF_GROUP
         if command.name == "JOIN" and session is not None:
@@ -417,57 +446,59 @@ class _Batch:
             alive.pop(command.fields[0], None)
 
     def remember(self) -> None:
-        """Add the new answers to the batch, so that they are as durable as what they tell of."""
+        """Add the new replies to the batch, so that they are committed with their writes."""
         writes: list[Write] = []
-        for name, new in self._new.items():
-            session = self._machine.sessions.get(name)
+        for session_id, new in self._new.items():
+            session = self._machine.sessions.get(session_id)
             if session is None:
                 continue
             for key, last in list(session.blobs.items()):
                 if last < session.acknowledged:
                     writes.append(Delete(_TABLE, key))
                     del session.blobs[key]
-            key = name + new[0][0].to_bytes(8, "big")
+            key = session_id + new[0][0].to_bytes(8, "big")
             fields = (_SCHEMA, session.acknowledged, session.node, session.incarnation, new)
             writes.append(Put(_TABLE, key, packb(fields)))
             session.blobs[key] = new[-1][0]
         self.overlay.write(writes)
 
     def read(self, store: Store) -> None:
-        """Fill in what the reads find, now that the writes before them are committed.
+        """Fill in the replies to reads, now that the writes before them are committed.
 
-        Values are as large as users make them, and a message has many reads: those beyond a bound
-        are left for the next batch, and with them all answers of their request that follow.
+        A request can have many reads of large values. Reads beyond READ_BYTES_MAX are deferred to
+        the next batch, together with all later commands of their request.
         """
         size = 0
-        for answer, command in self._reads:
+        for reply, command in self._reads:
             if size > READ_BYTES_MAX:
-                answer.clear()
+                reply.clear()
                 continue
             try:
                 if command.name in _OF_VOTERS:
-                    answer[1] = self._machine.of_voters(command)
+                    reply[1] = self._machine.of_voters(command)
                 else:
-                    answer[1], _ = apply(store, command, self._now)
-                size += _size(answer)
+                    reply[1], _ = apply(store, command, self._now)
+                size += _size(reply)
             except Exception as error:
-                answer[:] = _failed(error)
+                reply[:] = _failed(error)
         if size > READ_BYTES_MAX:
             self._leave_unread()
         self.round.again += self._left
 
     def _leave_unread(self) -> None:
-        for request, start, answers in self._answered:
-            done = next((at for at, answer in enumerate(answers) if not answer), len(answers))
-            if done < len(answers):
-                del answers[done:]
+        for request, start, replies in self._answered:
+            done = next(
+                (position for position, reply in enumerate(replies) if not reply), len(replies)
+            )
+            if done < len(replies):
+                del replies[done:]
                 first = start + done
                 rest = request.packed[first - request.first :]
                 self.round.again.append(replace(request, first=first, packed=rest))
 
 
 def _opens(request: Request) -> bool:
-    """Whether a request may begin a session that is not known."""
+    """Return whether a request may open a new session."""
     if request.first != 1 or request.acknowledged > 1 or not request.packed:
         return False
     try:
@@ -477,17 +508,17 @@ def _opens(request: Request) -> bool:
 
 
 def _command(packed: bytes) -> tuple[Command, Row]:
-    found = unpack_plain(packed)
-    if type(found) is not list or len(found) != 2 or type(found[1]) is not list:
+    array = unpack_plain(packed)
+    if type(array) is not list or len(array) != 2 or type(array[1]) is not list:
         raise RemoteProtocolError("a command is an array of its name and its fields")
-    name, fields = found
+    name, fields = array
     if type(name) is not str:
-        raise RemoteProtocolError("a command's name is a text")
+        raise RemoteProtocolError("a command's name must be a string")
     command = Command(name, tuple(fields))
-    row = check_command(command)
-    if row.effect not in ("write", "read"):
-        raise RemoteProtocolError(f"{name} is no command of a session")
-    return command, row
+    spec = check_command(command)
+    if spec.effect not in ("write", "read"):
+        raise RemoteProtocolError(f"{name} can't be sent as a sequenced command")
+    return command, spec
 
 
 def _fenced(session: Session) -> list[Any]:
@@ -506,6 +537,7 @@ def _not_its_own(command: Command, node: bytes) -> list[Any]:
 def _failed(error: Exception) -> list[Any]:
     if isinstance(error, GcsError):
         return [False, ["refused", str(error)]]
-    # One command that meets a bug must not end the GCS: it would be sent again to the next one.
+    # A command that hits a bug must not crash the GCS: the client would send it again to the next
+    # GCS process.
     traceback.print_exception(error)
     return [False, ["internal", f"{type(error).__name__}: {error}"]]

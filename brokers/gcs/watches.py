@@ -1,11 +1,12 @@
-"""Who watches which range of the tables, and what each was told.
+"""Sends the changes of key ranges to the peers that watch them.
 
-What    A watch is a place in the history of its range, so a thousand watches cost a writer one
-        packing and a thousand sends. One that takes no more for the moment falls behind and goes
-        on from the history later; one that falls out of the history is told to read again. Each
-        message says after which revision of its range it begins, so that a gap shows; the answer to
-        each beat says how far its sender was told, so that the loss of the last message shows.
-Never   queues a message for a slow watcher; drops a change without a word.
+A watch is only a position in the history, so a change is serialized once for all watchers and
+nothing is queued for a slow one. A watcher that refuses a message lags, and later catches up from
+the history. If the history has been compacted past its position, it gets COMPACTED and must read
+the range again.
+
+No change is lost unnoticed. Each message names the revision that it follows, which reveals a gap.
+Each heartbeat reply repeats the watcher's positions, which reveals the loss of the last message.
 """
 
 from __future__ import annotations
@@ -20,168 +21,170 @@ from ..storage.store import Change, Store
 from .wire import COMPACTED, EVENTS, pack
 
 EVENTS_BYTES_MAX = 256 << 10
-"""A message of changes ends with the first revision that takes it beyond this size."""
+"""A message of changes ends with the revision that reaches this size."""
 
 WATCHES_MAX = 256
-"""Watches of one peer; a further one replaces its oldest."""
+"""The limit on the watches of one peer. A further watch replaces the peer's oldest."""
 
 Send = Callable[[bytes, bytes], bool]
 
 
 @dataclass(slots=True)
 class _Range:
-    """One range that somebody watches; `changed` is the revision of its last change told."""
+    """A watched range. `revision` is the revision of its last published change."""
 
     table: str
     prefix: bytes
     changed: int
     peers: dict[bytes, None] = field(default_factory=dict)
-    """Those that were told everything up to `changed`, in the order in which they came to it."""
+    """The watchers that are up to date with `revision`, as an ordered set."""
     behind: dict[bytes, int] = field(default_factory=dict)
-    """The others, with the revision up to which each was told everything."""
+    """The other watchers, each with the revision up to which it has been sent all changes."""
 
 
 class Watchers:
-    """All watches of all peers.
+    """The watches of all peers.
 
     Args:
-        store: has the history that those who are behind are told from.
-        boot: this life of the GCS, named in each message.
+        store: provides the history from which lagging watchers catch up.
+        term: the leader's term, which every message carries.
     """
 
-    def __init__(self, store: Store, boot: bytes) -> None:
+    def __init__(self, store: Store, term: bytes) -> None:
         self._store = store
-        self._boot = boot
+        self._boot = term
         self._ranges: dict[tuple[str, bytes], _Range] = {}
         self._of_peer: dict[bytes, dict[tuple[str, bytes], None]] = {}
         self.held_back = 0
-        """How often a message was not taken by its watcher."""
+        """The number of messages that a watcher did not accept."""
 
     def add(self, peer: bytes, table: str, prefix: bytes, from_revision: int) -> None:
-        """Watch a range from this revision on; the peer is told what it missed by pump()."""
-        place = (table, prefix)
+        """Watch a range from this revision on. catch_up() sends the missed changes."""
+        range_key = (table, prefix)
         own = self._of_peer.setdefault(peer, {})
-        if place not in own and len(own) >= WATCHES_MAX:
+        if range_key not in own and len(own) >= WATCHES_MAX:
             self.remove(peer, *next(iter(own)))
             own = self._of_peer.setdefault(peer, {})
-        own[place] = None
-        found = self._ranges.get(place)
-        if found is None:
-            found = self._ranges[place] = _Range(table, prefix, self._store.revision)
-        found.peers.pop(peer, None)
-        found.behind[peer] = from_revision - 1
+        own[range_key] = None
+        watched = self._ranges.get(range_key)
+        if watched is None:
+            watched = self._ranges[range_key] = _Range(table, prefix, self._store.revision)
+        watched.peers.pop(peer, None)
+        watched.behind[peer] = from_revision - 1
 
     def remove(self, peer: bytes, table: str, prefix: bytes) -> None:
-        """Give up one watch; one that is not there is no error."""
-        place = (table, prefix)
+        """Cancel a watch, if it exists."""
+        range_key = (table, prefix)
         own = self._of_peer.get(peer, {})
-        if own.pop(place, place) is not None:
+        if own.pop(range_key, range_key) is not None:
             return
         if not own:
             del self._of_peer[peer]
-        found = self._ranges[place]
-        found.peers.pop(peer, None)
-        found.behind.pop(peer, None)
-        if not found.peers and not found.behind:
-            del self._ranges[place]
+        watched = self._ranges[range_key]
+        watched.peers.pop(peer, None)
+        watched.behind.pop(peer, None)
+        if not watched.peers and not watched.behind:
+            del self._ranges[range_key]
 
     def forget(self, peer: bytes) -> None:
-        """Give up all watches of a peer that is gone."""
+        """Cancel all watches of a peer."""
         for table, prefix in list(self._of_peer.get(peer, ())):
             self.remove(peer, table, prefix)
 
     def told(self, peer: bytes) -> list[tuple[str, bytes, int]]:
-        """Return each range that this peer watches, and the revision up to which it was told."""
+        """Return (table, prefix, last revision sent) for each of a peer's watches."""
         rows: list[tuple[str, bytes, int]] = []
-        for place in self._of_peer.get(peer, ()):
-            found = self._ranges[place]
-            rows.append((*place, found.behind.get(peer, found.changed)))
+        for range_key in self._of_peer.get(peer, ()):
+            watched = self._ranges[range_key]
+            rows.append((*range_key, watched.behind.get(peer, watched.changed)))
         return rows
 
     def publish(self, changes: Sequence[Change], send: Send) -> None:
-        """Tell everybody who is up to date of changes that were committed just now."""
+        """Send newly committed changes to the watchers that are up to date."""
         by_table: dict[str, list[Change]] = {}
         for change in changes:
             by_table.setdefault(change.table, []).append(change)
-        for found in self._ranges.values():
+        for watched in self._ranges.values():
             hits = [
                 change
-                for change in by_table.get(found.table, ())
-                if change.key.startswith(found.prefix)
+                for change in by_table.get(watched.table, ())
+                if change.key.startswith(watched.prefix)
             ]
             if hits:
-                self._publish(found, hits, send)
+                self._publish(watched, hits, send)
 
-    def _publish(self, found: _Range, hits: list[Change], send: Send) -> None:
+    def _publish(self, watched: _Range, hits: list[Change], send: Send) -> None:
         for part in _parts(hits):
-            message = self._message(found, found.changed, part[-1].revision, part)
-            for peer in list(found.peers):
+            message = self._message(watched, watched.changed, part[-1].revision, part)
+            for peer in list(watched.peers):
                 if not send(peer, message):
                     self.held_back += 1
-                    del found.peers[peer]
-                    found.behind[peer] = found.changed
-            found.changed = part[-1].revision
+                    del watched.peers[peer]
+                    watched.behind[peer] = watched.changed
+            watched.changed = part[-1].revision
 
     def pump(self, send: Send) -> None:
-        """Tell those who are behind as much as they take."""
-        for found in list(self._ranges.values()):
-            for peer, told in list(found.behind.items()):
-                self._catch_up(found, peer, told, send)
+        """Send the lagging watchers as many changes as they accept."""
+        for watched in list(self._ranges.values()):
+            for peer, position in list(watched.behind.items()):
+                self._catch_up(watched, peer, position, send)
 
-    def _catch_up(self, found: _Range, peer: bytes, told: int, send: Send) -> None:
-        now = self._store.revision
+    def _catch_up(self, watched: _Range, peer: bytes, position: int, send: Send) -> None:
+        revision = self._store.revision
         try:
-            if told > now:
-                # It has seen what this store never had: the store is an older copy.
-                raise GcsCompactedError("", oldest_revision=now + 1)
+            if position > revision:
+                # The watcher is ahead of the store, so the store must be an older copy.
+                raise GcsCompactedError("", oldest_revision=revision + 1)
             changes: list[Change] = []
-            if told < now:
-                watch = self._store.watch(found.table, found.prefix, told + 1)
+            if position < revision:
+                watch = self._store.watch(watched.table, watched.prefix, position + 1)
                 changes = watch.events()
                 watch.close()
         except GcsCompactedError as error:
-            message = pack(COMPACTED, self._boot, found.table, found.prefix, error.oldest_revision)
+            message = pack(
+                COMPACTED, self._boot, watched.table, watched.prefix, error.oldest_revision
+            )
             if send(peer, message):
-                self.remove(peer, found.table, found.prefix)
+                self.remove(peer, watched.table, watched.prefix)
             else:
                 self.held_back += 1
             return
-        # The last message carries no change: it tells the watcher how far it has come.
+        # The last message has no changes. It tells the watcher the current revision.
         for part in (*_parts(changes), []):
-            upto = part[-1].revision if part else now
-            if not send(peer, self._message(found, told, upto, part)):
+            upto = part[-1].revision if part else revision
+            if not send(peer, self._message(watched, position, upto, part)):
                 self.held_back += 1
-                found.behind[peer] = told
+                watched.behind[peer] = position
                 return
-            told = upto
-        del found.behind[peer]
-        found.peers[peer] = None
+            position = upto
+        del watched.behind[peer]
+        watched.peers[peer] = None
 
-    def _message(self, found: _Range, after: int, upto: int, part: list[Change]) -> bytes:
+    def _message(self, watched: _Range, after: int, upto: int, part: list[Change]) -> bytes:
         rows: list[Any] = [
             [change.revision, change.key, change.value, change.create_revision] for change in part
         ]
-        return pack(EVENTS, self._boot, found.table, found.prefix, after, upto, rows)
+        return pack(EVENTS, self._boot, watched.table, watched.prefix, after, upto, rows)
 
     @property
     def is_behind(self) -> bool:
-        """Whether pump() has something to do."""
-        return any(found.behind for found in self._ranges.values())
+        """Whether catch_up() has work to do."""
+        return any(watched.behind for watched in self._ranges.values())
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant does not hold."""
-        for place, found in self._ranges.items():
-            both = found.peers.keys() & found.behind.keys()
-            assert not both, f"{place}: both behind and up to date"
-            watching = found.peers.keys() | found.behind.keys()
-            assert watching, f"{place}: nobody watches it"
-            assert all(place in self._of_peer[peer] for peer in watching)
+        """Raise AssertionError if an invariant is violated."""
+        for range_key, watched in self._ranges.items():
+            both = watched.peers.keys() & watched.behind.keys()
+            assert not both, f"{range_key}: a watcher is both lagging and up to date"
+            watching = watched.peers.keys() | watched.behind.keys()
+            assert watching, f"{range_key}: a range without watchers"
+            assert all(range_key in self._of_peer[peer] for peer in watching)
         watches = sum(map(len, self._of_peer.values()))
-        assert watches == sum(len(one.peers) + len(one.behind) for one in self._ranges.values())
+        assert watches == sum(len(each.peers) + len(each.behind) for each in self._ranges.values())
 
 
 def _parts(changes: list[Change]) -> list[list[Change]]:
-    """Split changes into messages; those of one revision stay together."""
+    """Split changes into messages, keeping the changes of one revision together."""
     parts: list[list[Change]] = []
     size = EVENTS_BYTES_MAX
     for change in changes:

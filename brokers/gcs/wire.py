@@ -1,22 +1,28 @@
-"""Messages between the GCS process and who uses it, to bytes and back.
+"""The wire format of messages between the GCS process and its clients.
 
-What    A message is one msgpack array [version, kind, *fields]. Commands travel packed one by one
-        inside it, so that a repetition costs no packing and a broken one spoils only itself.
-            to the GCS      COMMANDS [session, acknowledged, first, [command, ...]]
-                            SOFT [session, acknowledged, [command, ...]]
-            from the GCS    ANSWERS [boot, session, first, [[ok, value], ...]]
-                            EXPECTED [boot, session, number]
-                            REFUSED [boot, session, reason, text]
-                            RENEWED [boot, session, stamp, incarnation, [watch, ...]]
-                            EVENTS [boot, table, prefix, after, upto, [change, ...]]
-                            COMPACTED [boot, table, prefix, oldest]
-                            LOADS [boot, first, last, {node: row}], changes with these numbers
-                            UNAVAILABLE [boot, session, text]
-        `boot` is the term of who leads, 8 bytes: higher with each start of the GCS process. What
-        comes with a lower one than before is of one that leads no more. A change is [revision,
-        key, value or None, create_revision]. A watch is [table, prefix, told], where `told` is the
-        `upto` (of the loads: the `last`) of the newest message to it.
-Never   opens a socket; knows what a command does.
+A message is one msgpack array, [version, kind, *fields]. Each command in it is serialized
+separately, so a retransmission needs no new serialization and a malformed command affects no other.
+
+To the GCS:
+
+    COMMANDS     [session, acknowledged, first, [command, ...]]
+    SOFT         [session, acknowledged, [command, ...]]
+
+From the GCS:
+
+    REPLIES      [term, session, first, [[ok, value], ...]]
+    EXPECTED     [term, session, number]
+    REFUSED      [term, session, reason, text]
+    RENEWED      [term, session, stamp, incarnation, [watch, ...]]
+    EVENTS       [term, table, prefix, after, upto, [change, ...]]
+    COMPACTED    [term, table, prefix, oldest]
+    LOADS        [term, first_version, last_version, {node: report}]
+    UNAVAILABLE  [term, session, text]
+
+`term` is the leader's Raft term as 8 bytes, and rises with each start of the GCS process. A message
+with a lower term than an earlier one comes from a deposed leader. A change is [revision, key, value
+or None, create_revision]. A watch is [table, prefix, position], where `position` is the `upto` or
+`last_version` of the latest message for that watch.
 """
 
 from __future__ import annotations
@@ -98,7 +104,7 @@ def _rows(value: Any) -> bool:
 _FIELDS: dict[int, tuple[str, tuple[Check, ...]]] = {
     COMMANDS: ("COMMANDS", (_session, _count, _count, _blobs)),
     SOFT: ("SOFT", (_session, _count, _blobs)),
-    ANSWERS: ("ANSWERS", (_bytes, _session, _count, _answers)),
+    ANSWERS: ("REPLIES", (_bytes, _session, _count, _answers)),
     EXPECTED: ("EXPECTED", (_bytes, _session, _count)),
     REFUSED: ("REFUSED", (_bytes, _session, _text, _text)),
     RENEWED: ("RENEWED", (_bytes, _session, _number, _count, list_of(_is_watch))),
@@ -111,40 +117,40 @@ _UPWARD = frozenset((COMMANDS, SOFT))
 
 
 def pack(kind: int, *fields: Any) -> bytes:
-    """Return the one frame of a message."""
+    """Serialize a message into one frame."""
     return packb((VERSION, kind, *fields))
 
 
 def is_renewal(frame: bytes) -> bool:
-    """Return whether a frame that pack() has made is RENEWED: it may overtake all others."""
+    """Return whether a frame from pack() is RENEWED, which may overtake all other messages."""
     return frame[2:3] == bytes((RENEWED,))
 
 
 def is_soft(frame: bytes) -> bool:
-    """Return whether a frame that pack() has made is SOFT: it may overtake COMMANDS."""
-    # An array of less than 16 has a head of one byte, and so has each of its small numbers.
+    """Return whether a frame from pack() is SOFT, which may overtake COMMANDS."""
+    # In msgpack, the header of a short array and each small integer take one byte.
     return frame[2] == SOFT
 
 
 def unpack(frame: bytes, *, to_gcs: bool) -> tuple[int, list[Any]]:
-    """Return (kind, fields) of a message that travels in this direction.
+    """Parse and validate a message in the given direction, and return (kind, fields).
 
     Raises:
-        RemoteProtocolError: the bytes are no such message of this version.
+        RemoteProtocolError: the frame is not such a message of this version.
     """
     message = unpack_plain(frame)
     if type(message) is not list or len(message) < 2 or message[0] != VERSION:
         raise RemoteProtocolError(
-            f"not a message to or from a GCS of version {VERSION}; let all nodes run one release"
+            f"not a GCS message of version {VERSION}; run the same release on all nodes"
         )
     kind, *fields = message[1:]
-    known = _FIELDS.get(kind) if type(kind) is int else None
-    if known is None or (kind in _UPWARD) is not to_gcs:
+    spec = _FIELDS.get(kind) if type(kind) is int else None
+    if spec is None or (kind in _UPWARD) is not to_gcs:
         raise RemoteProtocolError(f"unknown kind {kind!r} of a message of the GCS")
-    name, checks = known
+    name, checks = spec
     if len(fields) != len(checks):
         raise RemoteProtocolError(f"{name} has {len(fields)} fields, not {len(checks)}")
-    for place, field in enumerate(fields):
-        if not checks[place](field):
-            raise RemoteProtocolError(f"{name} with a malformed field {place}")
+    for position, field in enumerate(fields):
+        if not checks[position](field):
+            raise RemoteProtocolError(f"{name} with a malformed field {position}")
     return kind, fields

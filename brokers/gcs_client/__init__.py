@@ -1,26 +1,25 @@
-"""This node's side of the Global Control Store: its session, and the tables as it sees them.
+"""A node's side of the Global Control Store: its session, its tables and its GCS process.
 
-What    The GCS of a cluster is a process beside the head node. Other nodes reach it through the
-        head's links; a node alone has its own tables.
-Never   decides what a command does: that is gcs/.
+In a cluster the GCS runs next to the head node and the other voters, and the remaining nodes reach
+it through the leader's node. A standalone node uses local tables instead. The meaning of each
+command is defined in brokers/gcs/.
 
 Files (P = pure state machine, S = does I/O):
-
-    session.py              P  asks, repeats, beats, for a node's poll loop
-    leader_tracker.py       P  which voter leads the GCS, and where
-    admin.py                P  what people ask, and want, of those that share the tables
-    add_member.py           P  how the GCS process beside this node becomes one of several
-    leadership_transfer.py  P  how a node that ends lets go of the lead and its vote
-    successor.py            P  which node the GCS names as this one's successor
-    watches.py              P  ranges of the tables that a session follows without a gap
-    acl.py                  S  the list of keys, a row of the GCS
-    connection.py           S  this node's session with the GCS process
-    shared_tables.py        S  what a program finds from anywhere: the interface, and a node's own
-    tables.py               S  the same, asked of the GCS
-    function_table.py       S  code of functions, from and to the homes of the jobs that run it
-    process.py              S  the GCS process beside the head node
-    watchdog.py             P  when a GCS process that says nothing is replaced
-    proxy.py                S  the sessions of other nodes, carried between their links and the GCS
-    raft_transport.py       S  what GCS processes say to each other, brought from node to node
-    frames.py               P  frames to and from the GCS in pieces that a link carries
+    session.py              P  a client session: requests, retransmission and heartbeats
+    leader_tracker.py       P  tracks the current GCS leader and the voters
+    admin.py                P  lists, adds and removes voters for an operator
+    add_member.py           P  adds this node's GCS process to the Raft configuration
+    leadership_transfer.py  P  hands over the leadership and the vote before the node stops
+    successor.py            P  registers this node's failover successor with the GCS
+    watches.py              P  follows key ranges without missing a change
+    acl.py                  S  keeps the authorized keys in sync with their row in the GCS
+    connection.py           S  drives the session from the node's loop and routes it to the leader
+    shared_tables.py        S  the interface of the shared tables, and its standalone form
+    tables.py               S  the shared tables of a cluster, backed by the GCS
+    function_table.py       S  fetches and serves function code between nodes
+    process.py              S  starts, supervises and restarts this node's GCS process
+    watchdog.py             P  decides when a silent GCS process is replaced
+    proxy.py                S  proxies the sessions of other nodes to this node's GCS process
+    raft_transport.py       S  carries Raft messages between the nodes of the voters
+    frames.py               P  fragments and reassembles large GCS frames
 """

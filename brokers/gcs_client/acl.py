@@ -1,10 +1,8 @@
-"""The list of keys as a row of the GCS: who may join the cluster, whoever of it dies.
+"""Keeps the cluster's authorized keys in sync with their row in the GCS.
 
-What    Every node takes the list from its watch. What was changed in the folder of an authority its
-        node brings into the row, each time on top of what is there, by compare-and-set. The node
-        beside which the GCS leads begins the row, and makes authorities of the members whose nodes
-        have the tables.
-Never   makes or revokes a key: people do, in a folder (zray/cli/keys.py).
+Every node watches the row. An operator changes the keys in an authority's directory
+(zray/cli/keys.py), and that node merges the change into the row with compare-and-set. The leader's
+node creates the row, and makes the voters' nodes authorities.
 """
 
 from __future__ import annotations
@@ -25,13 +23,12 @@ _KEY = b"list"
 
 
 class KeyList:
-    """That of one node's cluster.
+    """Synchronizes one node's keys with the GCS.
 
     Args:
-        session: with the GCS.
-        keys: of this node.
-        leads: whether the GCS leads beside this node.
-        voters: returns the members whose nodes have the tables; none while some are not known.
+        keys: this node's keys.
+        is_leader: returns whether this node's GCS process is the leader.
+        voters: returns the key list's members that run voters, or none while any voter is unknown.
     """
 
     def __init__(
@@ -43,7 +40,7 @@ class KeyList:
         voters: Callable[[], Collection[str]],
     ) -> None:
         self.trouble = ""
-        """Why what was changed here does not reach the others, for people."""
+        """The reason why local changes do not reach the GCS, for the operator."""
         self._session = session
         self._keys = keys
         self._leads = leads
@@ -65,30 +62,30 @@ class KeyList:
             try:
                 self._agreed = read_roster(unpack_plain(self._row))
             except (SecurityError, RemoteProtocolError) as error:
-                print(f"the cluster's list of keys is none: {error}", flush=True)
+                print(f"the cluster's list of keys is invalid: {error}", flush=True)
         if self._agreed is not None and self._keys.agree(self._agreed):
             print(f"version {self._agreed.version} of the list of keys is in force", flush=True)
         self.look()
 
     def look(self) -> None:
-        """Bring into the row what it lacks; a few times a second."""
-        leads = self._leads()
-        if not self._is_read or self._is_asked or not (leads or self._keys.is_authority):
+        """Write any local changes to the row. Call this a few times a second."""
+        is_leader = self._leads()
+        if not self._is_read or self._is_asked or not (is_leader or self._keys.is_authority):
             return
         agreed = self._agreed
-        if not leads and (agreed is None or agreed.cluster != self._keys.roster.cluster):
+        if not is_leader and (agreed is None or agreed.cluster != self._keys.roster.cluster):
             return
         try:
-            wanted = self._keys.wanted(agreed, self._voters() if leads else ())
+            desired = self._keys.wanted(agreed, self._voters() if is_leader else ())
         except SecurityError as error:
             self.trouble = str(error)
             return
-        if wanted == agreed:
+        if desired == agreed:
             self.trouble = ""
             return
-        how = ["missing", None] if self._row is None else ["value", self._row]
-        compare = [[KEYS_TABLE, _KEY, *how]]
-        put = [["put", KEYS_TABLE, _KEY, packb(wanted.plain())]]
+        condition = ["missing", None] if self._row is None else ["value", self._row]
+        compare = [[KEYS_TABLE, _KEY, *condition]]
+        put = [["put", KEYS_TABLE, _KEY, packb(desired.plain())]]
         self._is_asked = True
         try:
             self._session.ask(Command("TRANSACT", (compare, put, [])), self._done)
@@ -96,6 +93,6 @@ class KeyList:
             self._done(None, error)
 
     def _done(self, _result: Any, error: GcsError | None) -> None:
-        """It was done, or somebody else was first: the watch says what the row is now."""
+        """Finish a write. Even if it lost the race, the watch delivers the current row."""
         self._is_asked = False
         self.trouble = "" if error is None else str(error)

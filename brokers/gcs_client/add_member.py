@@ -1,8 +1,8 @@
-"""How the GCS process beside a node comes to be one of those that share the tables.
+"""Adds this node's GCS process to the Raft configuration.
 
-What    Enrolment asks the leader whether it knows this process, at this address, and has it taken
-        in where not: beside a node that was started as a voter, or that had been one before.
-Never   decides who has a vote: the leader gives none to a second one before there is a third.
+The node checks whether the leader knows the process at this address. If not, it requests VOTER_ADD,
+provided that it was started as a voter or was one before. The process joins as a learner, and the
+leader decides when to promote it.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ _LOOK_S = 1.0
 
 
 class Enrolment:
-    """That of one process.
+    """The registration of one GCS process with the leader.
 
     Args:
-        ask: GcsSession.ask().
-        voter: returns what the process is called; another one when its disk was emptied.
-        address: where others reach this node.
-        is_wanted: whether to have it taken in where nobody knows it.
+        request: GcsSession.request().
+        voter: returns the process's voter id, which changes if its disk is wiped.
+        address: the address at which other nodes reach this one.
+        should_join: whether to add the process even if the leader does not know it.
     """
 
     def __init__(
         self,
-        ask: Callable[[Command, Done], None],
+        request: Callable[[Command, Done], None],
         *,
         voter: Callable[[], bytes],
         address: str,
         is_wanted: bool,
     ) -> None:
         self.refusal = ""
-        """Why it was not taken in, for people."""
+        """The reason why the process was not added, for the operator."""
         self._awaits_vote = is_wanted
-        self._ask = ask
+        self._ask = request
         self._voter = voter
         self._address = address
         self._is_wanted = is_wanted
@@ -49,51 +49,51 @@ class Enrolment:
         self._look_at = 0.0
 
     def look(self, now: float) -> None:
-        """See to it that the leader knows the process; a few times a second."""
+        """Make sure that the leader knows the process. Call this a few times a second."""
         voter = self._voter()
         if not voter or voter == self._known or self._is_asked or now < self._look_at:
             return
         self._look_at = now + _LOOK_S
 
-        def listed(rows: Any, error: GcsError | None) -> None:
+        def on_members(rows: Any, error: GcsError | None) -> None:
             self._is_asked = False
             if error is not None:
-                return  # The GCS is not there for now.
+                return  # The GCS is unavailable for now.
             addresses = {each.voter_id: each.address for each in map(VoterStatus._make, rows)}
             if addresses.get(voter) == self._address:
                 self._took(voter)
             elif voter in addresses or self._address in addresses.values() or self._is_wanted:
-                # Another one at this address has lost its disk, and is this one now.
-                self._try(Command("VOTER_ADD", (voter, self._address)), added)
+                # Another id at this address is this process from before it lost its disk.
+                self._try(Command("VOTER_ADD", (voter, self._address)), on_added)
 
-        def added(_result: Any, error: GcsError | None) -> None:
+        def on_added(_result: Any, error: GcsError | None) -> None:
             self._is_asked = False
             if error is None:
                 self._took(voter)
             else:
                 self.refusal = str(error)
 
-        self._try(Command("VOTERS", ()), listed)
+        self._try(Command("VOTERS", ()), on_members)
 
     @property
     def is_pending(self) -> bool:
-        """Whether the process runs as a new voter and has yet to get a vote that is due to it."""
+        """Whether the process runs as a new member and still awaits a promotion that is due."""
         return self._awaits_vote and bool(self._voter())
 
     def confirm(self) -> None:
-        """Ask whether the leader has given out all votes; called a few times a second."""
+        """Check whether the leader has made all due promotions. Call this a few times a second."""
         if not self.is_pending or not self._known or self._is_asked:
             return
 
-        def listed(rows: Any, error: GcsError | None) -> None:
+        def on_members(rows: Any, error: GcsError | None) -> None:
             self._is_asked = False
             if error is None:
                 self._awaits_vote = _lacks_votes(rows)
 
-        self._try(Command("VOTERS", ()), listed)
+        self._try(Command("VOTERS", ()), on_members)
 
     def want(self, *, is_wanted: bool) -> None:
-        """People want it to be one of them, or no more."""
+        """Set whether the operator wants this process to be a member."""
         self._is_wanted = is_wanted
         if is_wanted:
             self._known = b""
@@ -103,15 +103,15 @@ class Enrolment:
         try:
             self._ask(command, done)
         except GcsUnavailableError:
-            self._is_asked = False  # Too much waits for the GCS: with a later look.
+            self._is_asked = False  # The session's queue is full. A later tick retries.
 
     def _took(self, voter: bytes) -> None:
         self._known, self.refusal = voter, ""
-        self._is_wanted = True  # Should its disk be emptied, it is to come back.
+        self._is_wanted = True  # The process must rejoin if its disk is wiped.
 
 
 def _lacks_votes(rows: list[list[Any]]) -> bool:
-    """Return whether the leader is about to promote a learner, given the answer to VOTERS."""
+    """Return whether the leader is about to promote a learner, given the reply to VOTERS."""
     members = [VoterStatus(*row) for row in rows]
     votes = sum(each.role == "voter" for each in members)
     waiting = sum(each.role != "voter" and each.silent_s < _LOOK_S for each in members)

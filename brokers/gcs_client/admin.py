@@ -1,9 +1,7 @@
-"""What people ask, and want, of the GCS processes that share a cluster's tables.
+"""The operator's commands for the Raft members of the GCS: list, add, remove and lead.
 
-What    VoterQuestions lists them as rows for people, has a node start another one, and tells the
-        leader to give one up, or to hand over to it. People know nodes; the GCS knows voters, by
-        their addresses.
-Never   judges whether that is wise: the leader refuses what would cost the tables.
+Operators name nodes, whereas the GCS knows voter ids, so this module matches them by address. It
+does not check whether a change is safe: the leader refuses one that would lose the quorum.
 """
 
 from __future__ import annotations
@@ -23,85 +21,88 @@ Answer = Callable[[Any, Exception | None], None]
 
 
 class VoterQuestions:
-    """Those of one node.
+    """Runs the operator's commands on one node.
 
     Args:
-        ask: GcsSession.ask().
-        address_of: returns where a living node is reached; "": there is none of this id.
-        tell: tells a living node whether it is to have the tables, from its next start on too.
+        request: GcsSession.request().
+        address_of: returns the address of a living node, or "" if there is no such node.
+        set_voter: tells a living node whether to run a GCS process, now and after its restarts.
     """
 
     def __init__(
         self,
-        ask: Callable[[Command, Done], None],
+        request: Callable[[Command, Done], None],
         address_of: Callable[[NodeId], str],
-        tell: Callable[[NodeId, bool], None],
+        set_voter: Callable[[NodeId, bool], None],
     ) -> None:
-        self._tell = tell
-        self._ask = ask
+        self._tell = set_voter
+        self._ask = request
         self._address_of = address_of
 
-    def ask(self, op: str, node: NodeId | None, answer: Answer) -> None:
-        """List them, or change what the one beside a node is.
+    def ask(self, op: str, node: NodeId | None, reply: Answer) -> None:
+        """List the members, or change the membership of one node's GCS process.
 
         Args:
-            op: list, add, remove or lead.
-            node: beside which it is, or its own id; None: for a list.
-            answer: gets the rows as they are then.
+            op: "list", "add", "remove" or "lead".
+            node: the node's id or the voter id; None for "list".
+            reply: receives the list of members after the change, or an error.
 
-        Raises RemoteProtocolError for any other wish.
+        Raises:
+            RemoteProtocolError: the operation is unknown or lacks its node.
         """
         if op != "list" and (op not in (*_CHANGES, "add") or node is None):
-            raise RemoteProtocolError(f"nobody knows how to {op!r} a voter")
+            raise RemoteProtocolError(f"invalid voter operation {op!r}")
         if op == "add" and node is not None:
             if not self._address_of(node):
-                answer(None, GcsError(f"node {node.hex()} is not there"))
+                reply(None, GcsError(f"node {node.hex()} is not there"))
                 return
             self._tell(node, True)
             op = "list"
 
-        def listed(rows: Any, error: GcsError | None) -> None:
+        def on_members(rows: Any, error: GcsError | None) -> None:
             if error is not None or node is None or op == "list":
-                answer(None if error else [_row(each) for each in rows], error)
+                reply(None if error else [_row(each) for each in rows], error)
                 return
             address = self._address_of(node)
             members = map(VoterStatus._make, rows)
-            found = [
-                one.voter_id for one in members if one.address == address or one.voter_id == node
+            matches = [
+                member.voter_id
+                for member in members
+                if member.address == address or member.voter_id == node
             ]
-            if not found:
+            if not matches:
                 text = f"no GCS process beside node {node.hex()} shares the tables"
-                answer(None, GcsError(f"{text}: `zray-node gcs` shows those that do"))
+                reply(None, GcsError(f"{text}: `zray-node gcs` shows those that do"))
                 return
-            self._try(Command(_CHANGES[op], (found[0],)), changed, answer)
+            self._try(Command(_CHANGES[op], (matches[0],)), on_changed, reply)
 
-        def changed(_result: Any, error: GcsError | None) -> None:
+        def on_changed(_result: Any, error: GcsError | None) -> None:
             if error is None:
                 if op == "remove" and node is not None and self._address_of(node):
                     self._tell(node, False)
-                self.ask("list", None, answer)
+                self.ask("list", None, reply)
             else:
-                answer(None, error)
+                reply(None, error)
 
-        self._try(Command("VOTERS", ()), listed, answer)
+        self._try(Command("VOTERS", ()), on_members, reply)
 
-    def backup(self, place: bytes, answer: Answer) -> None:
-        """Ask for a part of the tables; see brokers/gcs/backup.py."""
-        self._try(Command("BACKUP", (place,)), answer, answer)
+    def backup(self, cursor: bytes, reply: Answer) -> None:
+        """Request one part of a backup; see brokers/gcs/backup.py."""
+        self._try(Command("BACKUP", (cursor,)), reply, reply)
 
-    def _try(self, command: Command, done: Done, answer: Answer) -> None:
+    def _try(self, command: Command, done: Done, reply: Answer) -> None:
         try:
             self._ask(command, done)
         except ZrayError as error:
-            answer(None, error)
+            reply(None, error)
 
 
 def _row(voter: list[Any]) -> dict[str, Any]:
-    identity, address, role, index, leads, silent_s = voter
+    voter_id, address, role, index, is_leader, silent_s = voter
     return {
-        "voter_id": identity.hex(),
+        "voter_id": voter_id.hex(),
         "address": address.removeprefix("tcp://"),
-        "role": "leader" if leads else role,
+        "role": "leader" if is_leader else role,
         "index": index,
         "silent_s": silent_s,
     }

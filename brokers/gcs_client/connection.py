@@ -1,11 +1,10 @@
-"""This node's session with the GCS process of its cluster.
+"""Drives this node's GCS session from the node's event loop, and routes it to the leader.
 
-What    GcsConnection drives the session from the node's loop, feeds what the GCS says of nodes to
-        the membership, and gives the node the cluster's tables. Its frames go by the link to the
-        head, the node beside which the GCS leads; in the head itself, straight to the GCS process.
-        Where the link ends, or another one leads, that is dialled at once: the session lives on.
-Never   waits for the GCS; decides who is a member (brokers/peers/membership.py); does what follows
-        from that (brokers/cluster.py).
+The head is the node whose GCS process is the leader. Frames travel over the peer link to the head,
+or, on the head itself, directly to the GCS process. The session is not bound to a link: if the link
+closes or the leader changes, the node dials the head at once and retransmits.
+
+Updates of the GCS's node table go to brokers/peers/membership.py, which decides who is a member.
 """
 
 from __future__ import annotations
@@ -36,32 +35,30 @@ from .watches import RangeUpdate
 
 _TICK_S = 0.1
 _PIECE_S = 0.005
-"""Between two looks at a link that had no room for more of a large frame."""
+"""The polling interval while a large frame waits for a full link."""
 _DIAL_S = 1.5
-"""A head that has not greeted us for so long is dialled anew, and other voters in turn with it: TCP
-and libzmq wait ever longer between their own attempts, and the lease does not."""
+"""If the head has not completed the handshake within this time, the node dials again, trying the
+other voters in turn. The backoff of TCP and libzmq could otherwise outlast the lease."""
 
 
 class GcsConnection:
-    """The session, and who is fed by it.
+    """The session with the GCS, its route, and the consumers of its updates.
 
     Args:
-        node: this one.
-        members: the other nodes.
-        membership: who is to be one of them.
-        loop: of this node.
-        roster: which key each was seen with.
-        whereabouts: where the GCS is.
+        node: this node's id.
+        members: the linked nodes.
+        membership: decides which nodes should be linked.
+        acl: records the key that each node was seen with.
         new_id: returns 16 random bytes.
-        send: GcsRelay.send() where a GCS process is beside this node, else None.
-        new_tables: makes the cluster's tables of a session.
-        ask_to_join: calls GcsSession.join() for this node.
-        on_joined: called with the incarnation that this node has in the GCS's table.
-        keeper: returns the node that keeps this one's lineage, b"" for none.
-        on_successor: called with the node that the GCS is to name when this one is dead.
-        perform: does what the membership commands.
-        dial: reaches whoever listens at an address.
-        stop_dialling: gives that up.
+        send: GcsProxy.send() if this node runs a GCS process, else None.
+        new_tables: creates the cluster's tables for a session.
+        request_join: calls GcsSession.join() for this node.
+        on_joined: called with this node's new incarnation.
+        lineage_replica: returns the node that replicates this node's lineage, or b"".
+        on_successor: called with the successor that the GCS has recorded for this node.
+        perform: executes the membership's pending commands.
+        dial: connects to an address.
+        stop_dialling: cancels that.
     """
 
     def __init__(
@@ -86,7 +83,7 @@ class GcsConnection:
     ) -> None:
         self.whereabouts = whereabouts
         self.head: NodeId = b""
-        """The node beside which the GCS leads, or did last; b"": we have not met it."""
+        """The node of the current or last known leader, or b"" if this node has not met it."""
         self.is_joined = False
         self._node = node
         self._members = members
@@ -101,13 +98,13 @@ class GcsConnection:
         self._send_beside = send
         self._incoming = Assembly()
         self._large: deque[tuple[int, bytes]] = deque()
-        """What is left of a frame that is larger than what one message carries."""
+        """The unsent fragments of a frame that is too large for one message."""
         self._large_bytes = 0
         self._large_link = b""
         self._tick_at = loop.now
         self._dial_at = loop.now
         self._awaited = ""
-        """Address of whom we have waited for since the last look."""
+        """The address that this node was waiting for at the last attempt."""
         self.session = GcsSession(
             send=self._call,
             new_id=new_id,
@@ -121,19 +118,19 @@ class GcsConnection:
         self._look_for_head()
         self._join()
 
-    # -- the way to the GCS ----------------------------------------------------------------------
+    # -- the route to the GCS --------------------------------------------------------------------
 
     def _call(self, frame: bytes) -> bool:
-        """Send a frame to the head; False where it was not greeted, or its link is full."""
+        """Send a frame to the leader. Return False if there is no link, or the link is full."""
         members, leader = self._members, self.whereabouts.leader
         if self._send_beside is not None and leader in ("", self.whereabouts.own):
             return self._send_beside(frame)
         member = members.get(self.head)
-        # Before it has answered, too: the greeting goes before this on the same stream.
+        # The head need not have answered yet: the handshake precedes this frame on the stream.
         link = leader.encode() if member is None else member.link
         if member is None and link not in members.joining:
             return False
-        # While a large frame leaves its link is always full: a beat goes between two pieces.
+        # The link stays full during a large frame, so heartbeats may go between its fragments.
         if not is_soft(frame) if self._large else members.is_clogged(link):
             return False
         if len(frame) > PIECE_BYTES:
@@ -145,34 +142,34 @@ class GcsConnection:
         return members.send_by(link, kind, 0, nbytes, payloads=(frame,))
 
     def process_started(self, send: Callable[[bytes], bool]) -> None:
-        """There is a GCS process beside this node by now; `send` is as __init__() takes it."""
+        """Use the GCS process that this node has just started. `send` is as in __init__()."""
         self._send_beside = send
 
     def _send_large(self) -> None:
-        """Send on, as the link has room: beats and what else it carries go in between."""
+        """Send fragments while the link has room, so other messages can go between them."""
         members, link = self._members, self._large_link
         while self._large and not members.is_clogged(link):
-            offset, piece = self._large.popleft()
+            offset, fragment = self._large.popleft()
             message = (peer_messages.GCS_CALL, offset, self._large_bytes)
-            if not members.send_by(link, *message, payloads=(piece,)):
-                self._large.clear()  # The session will repeat it.
+            if not members.send_by(link, *message, payloads=(fragment,)):
+                self._large.clear()  # The session will retransmit the frame.
 
-    def take(self, head: NodeId, offset: int, nbytes: int, piece: bytes) -> None:
-        """GCS_ANSWER: a piece of what the GCS says, by a node beside which it leads or has led.
+    def take(self, head: NodeId, offset: int, nbytes: int, fragment: bytes) -> None:
+        """Handle GCS_REPLY: one fragment of a frame from the GCS.
 
         Raises:
-            RemoteProtocolError: it is none, or what it completes is malformed.
+            RemoteProtocolError: the fragment is malformed.
         """
         if self.head not in (b"", head):
-            return  # Another one leads since, and was asked again.
-        if len(piece) < nbytes:
+            return  # The leader has changed, and the requests were sent to the new one.
+        if len(fragment) < nbytes:
             self.session.hears(self._loop.now)
-        frame = self._incoming.take(offset, nbytes, piece)
+        frame = self._incoming.take(offset, nbytes, fragment)
         if frame is not None:
             self.received(frame)
 
     def received(self, frame: bytes) -> None:
-        """Take what the GCS says; malformed, it is noted and ignored."""
+        """Handle a frame from the GCS. A malformed one is logged and ignored."""
         try:
             self.session.received(frame, self._loop.now)
         except errors.RemoteProtocolError as error:
@@ -180,7 +177,7 @@ class GcsConnection:
         self._perform()
 
     def moved(self) -> None:
-        """Another node is the head, or nobody is known to be: ask there what was not answered."""
+        """Retransmit the unanswered requests after the leader has changed or become unknown."""
         self._incoming = Assembly()
         self._large.clear()
         self._look_for_head()
@@ -189,12 +186,12 @@ class GcsConnection:
         self.session.rerouted()
 
     def met(self, node: NodeId, address: str) -> None:
-        """A node has greeted us: it may be a head that we had no link to, or its next life."""
+        """Record a node that has completed the handshake, if it has the leader's address."""
         if address == self.whereabouts.leader:
             self.head = node
 
     def _look_for_head(self) -> None:
-        """Find out which node it is that others have named by its address."""
+        """Resolve the leader's address to a node id."""
         leader = self.whereabouts.leader
         if self.whereabouts.is_here:
             self.head = self._node
@@ -204,7 +201,7 @@ class GcsConnection:
         self.head = next(iter((*linked, *known)), b"")
 
     def _reach_head(self, now: float) -> None:
-        """See to it that there is a link to the head, or to a voter who knows of another one."""
+        """Make sure that there is a link to the head, or to a voter that knows the new leader."""
         if self.head and (self.head == self._node or self.head in self._members):
             self._dial_at = now
         elif now >= self._dial_at:
@@ -212,14 +209,14 @@ class GcsConnection:
             address = self.whereabouts.next_to_ask(
                 {each.address for each in self._members.values()}
             )
-            is_on_its_way = address.encode() in self._members.joining
-            if is_on_its_way and address != self._awaited:
-                self._awaited = address  # To dial a second time would end the first connection.
+            is_connecting = address.encode() in self._members.joining
+            if is_connecting and address != self._awaited:
+                self._awaited = address  # Dialling again would close the pending connection.
             elif address:
                 self._awaited = address
                 self._stop_dialling(address)
                 self._dial(address)
-                self.session.rerouted()  # It goes behind the greeting.
+                self.session.rerouted()  # The retransmissions follow the handshake.
 
     # -- joining ---------------------------------------------------------------------------------
 
@@ -230,7 +227,8 @@ class GcsConnection:
         if error is None:
             self.is_joined = True
             self._membership.joined(incarnation)
-            self._follow_lease()  # Until now it had no end, and the first actor is about to start.
+            # The lease had no expiry so far, and the first actor may start now.
+            self._follow_lease()
             self._on_joined(incarnation)
             self.succession.joined(incarnation)
             self.tables.joined(self._loop.now)
@@ -247,7 +245,7 @@ class GcsConnection:
         print(f"the session with the GCS has ended: {error}; joining again", flush=True)
         self._join()
 
-    # -- the table of nodes ----------------------------------------------------------------------
+    # -- the node table --------------------------------------------------------------------------
 
     def _nodes_changed(self, update: RangeUpdate) -> None:
         membership, now = self._membership, self._loop.now
@@ -288,12 +286,12 @@ class GcsConnection:
 
     @property
     def due_s(self) -> float:
-        """In how many seconds serve() wants to be called, whatever is readable."""
+        """The seconds until serve() must be called, even if no descriptor is readable."""
         due_s = max(0.0, self._tick_at - self._loop.now)
         return min(due_s, _PIECE_S) if self._large else due_s
 
     def serve(self) -> None:
-        """Do what is due."""
+        """Send pending fragments and run the periodic work."""
         now = self._loop.now
         if self._large:
             self._send_large()
@@ -312,11 +310,11 @@ class GcsConnection:
         self._membership.tick(self._loop.now, expires_at, is_sole_voter=is_sole_voter)
 
     def flush(self) -> None:
-        """Send what was asked in this wake."""
+        """Send the requests of this event loop iteration."""
         self.session.flush()
 
     def close(self) -> None:
-        """Tell the GCS that this node ends in order."""
+        """Tell the GCS that this node is shutting down cleanly."""
         if self.is_joined and not self._membership.is_over:
             leave = Command("LEAVE", (self._node, self.session.incarnation))
             self.session.ask(leave, lambda _result, _error: None)

@@ -1,8 +1,7 @@
-"""Frames to and from the GCS in pieces that a link carries.
+"""Fragments and reassembles GCS frames that are too large for one message on a peer link.
 
-What    A link is shared with what must not wait, and bounds its frames; a value of the key-value
-        table may be larger. Each piece says where in its frame it belongs.
-Never   opens a frame; hands out one with a hole.
+A link also carries urgent messages, so it limits the size of each. A value of the key-value table
+can exceed that limit. Each fragment carries its offset and the size of its frame.
 """
 
 from __future__ import annotations
@@ -13,11 +12,11 @@ from zray.errors import RemoteProtocolError
 
 PIECE_BYTES = 1 << 20
 FRAME_BYTES_MAX = 80 << 20
-"""A value of 64 MiB and what is around it."""
+"""Enough for a value of 64 MiB and the rest of its message."""
 
 
 def pieces(frame: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield (offset, piece) of a frame, in order."""
+    """Yield the (offset, fragment) pairs of a frame in order."""
     if len(frame) <= PIECE_BYTES:
         yield 0, frame
         return
@@ -26,33 +25,32 @@ def pieces(frame: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 class Assembly:
-    """One direction of a link, where frames come in pieces, one after the other."""
+    """Reassembles the frames of one direction of a link, whose fragments arrive in order."""
 
     def __init__(self) -> None:
         self._parts: list[bytes] = []
         self._have_bytes = 0
 
-    def take(self, offset: int, nbytes: int, piece: bytes) -> bytes | None:
-        """Return the frame of `nbytes` that this piece completes, or None.
+    def take(self, offset: int, nbytes: int, fragment: bytes) -> bytes | None:
+        """Add a fragment, and return the frame of `nbytes` bytes if it is now complete.
 
-        A piece that does not follow the one before it ends the frame, which was given up: who
-        sent it will repeat it whole.
+        A fragment out of sequence discards the partial frame. The sender retransmits it whole.
 
         Raises:
-            RemoteProtocolError: no frame is as large, or has such a piece.
+            RemoteProtocolError: the frame's size or the fragment's offset is invalid.
         """
-        if offset == 0 and len(piece) == nbytes:
-            return piece  # It may overtake one that is under way.
-        is_whole = type(offset) is int and type(nbytes) is int and 0 < nbytes <= FRAME_BYTES_MAX
-        if not is_whole or not piece or not 0 <= offset <= nbytes - len(piece):
+        if offset == 0 and len(fragment) == nbytes:
+            return fragment  # An unfragmented frame may overtake a fragmented one.
+        is_valid = type(offset) is int and type(nbytes) is int and 0 < nbytes <= FRAME_BYTES_MAX
+        if not is_valid or not fragment or not 0 <= offset <= nbytes - len(fragment):
             self._forget()
-            raise RemoteProtocolError("a piece of no frame to or from the GCS")
+            raise RemoteProtocolError("an invalid fragment of a GCS frame")
         if offset != self._have_bytes:
             self._forget()
             if offset != 0:
                 return None
-        self._parts.append(piece)
-        self._have_bytes += len(piece)
+        self._parts.append(fragment)
+        self._have_bytes += len(fragment)
         if self._have_bytes < nbytes:
             return None
         frame = b"".join(self._parts)

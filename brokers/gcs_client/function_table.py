@@ -1,8 +1,8 @@
-"""The code of functions, between this node and the homes of the jobs that run it.
+"""Fetches and serves the code of functions between this node and the owner nodes of jobs.
 
-What    CodeElsewhere asks a job's home for what a worker of ours is to run, and the GCS where that
-        one does not answer; it sends on what workers of ours define, and answers others.
-Never   loads code; keeps it (brokers/lineage/local_tables.py).
+A worker's node requests missing code from the job's owner node, and falls back to the GCS if that
+node does not reply. Code that a local worker defines is sent to the job's owner node. The code
+itself is stored in brokers/lineage/local_tables.py.
 """
 
 from __future__ import annotations
@@ -25,29 +25,27 @@ from ..processes.sender import Post
 from .shared_tables import Done
 
 _HOME_S = 1.0
-"""A job's home that has not sent code after so long is passed by."""
+"""The time to wait for the job's owner node before falling back to the GCS."""
 _ASKED_S = 5.0
-"""Who still needs code has asked for it again by then."""
+"""Another node's request expires after this time. A node that still needs the code asks again."""
 _TRIES_MAX = 5
-"""So often code is asked for that may be on its way to the job's home and the GCS."""
+"""The number of attempts for code that may still be in transit to the owner node and the GCS."""
 
 
 class CodeElsewhere:
-    """See the module's docstring.
+    """Exchanges function code with other nodes.
 
     Args:
-        node: this one.
-        members: the other nodes.
-        membership: which of them can't be reached now, and may live.
-        loop: of this node.
-        post: to its processes.
-        processes: those.
-        catalog: the code that is here.
-        job_of: returns the job of a process of ours, in hex.
-        has_ended: returns whether a job has.
-        has_gcs: returns whether there is a GCS to ask.
+        node: this node's id.
+        members: the linked nodes.
+        membership: knows the nodes that are unreachable but may be alive.
+        sender: sends to this node's processes.
+        local_tables: the code that is stored on this node.
+        job_of: returns the job of a local process, in hex.
+        has_ended: returns whether a job has ended.
+        has_gcs: returns whether a GCS is available.
         find: SharedTables.get_function().
-        arrived: called with a function and its code: workers may wait for it.
+        on_code: called with a function's id and its code, for which workers may be waiting.
     """
 
     def __init__(
@@ -79,100 +77,101 @@ class CodeElsewhere:
         self._find = find
         self._arrived = arrived
         self._asked: dict[bytes, dict[tuple[NodeId, str], float]] = {}
-        """Functions that others have asked for: which of their nodes, for which job, and when."""
+        """The requests of other nodes: by function, the time of each (node, job) request."""
         self._wanted: dict[tuple[bytes, str], float] = {}
-        """Functions and their jobs, and since when the jobs' homes have been asked."""
+        """This node's requests: the time at which the owner node was asked, by (function, job)."""
         self._tries: Counter[tuple[bytes, str]] = Counter()
-        """How often neither their homes nor the GCS had them."""
+        """The number of attempts in which neither the owner node nor the GCS had the code."""
 
     def is_elsewhere(self, job: str) -> bool:
-        """Return whether another node is the home of a job, and its code can be asked for."""
-        home = node_of(bytes.fromhex(job))
-        if not job or home == self._node:
+        """Return whether another node owns a job, and this node can request the job's code."""
+        owner_node = node_of(bytes.fromhex(job))
+        if not job or owner_node == self._node:
             return False
-        return home in self._members or self._has_gcs()
+        return owner_node in self._members or self._has_gcs()
 
-    # -- what processes of ours need and make ----------------------------------------------------
+    # -- code for and from local processes -------------------------------------------------------
 
     def fetch(self, function: bytes, job: str) -> None:
-        """Ask the job's home for code, or the GCS if this node is that home.
+        """Request code from the job's owner node, or from the GCS if this node is the owner.
 
         A job also needs the code of other jobs, for the values that named actors return.
         """
-        can_ask = self.is_elsewhere(job) or bool(job and self._has_gcs())
-        if can_ask and (function, job) not in self._wanted:
+        can_request = self.is_elsewhere(job) or bool(job and self._has_gcs())
+        if can_request and (function, job) not in self._wanted:
             self._wanted[function, job] = self._loop.now
             if not self._ask_home(function, job):
                 self._ask_gcs(function, job)
 
     def put(self, function: bytes, code: bytes, job: str) -> None:
-        """A worker of ours has defined a function: whoever is to run it asks its job's home."""
+        """Send code that a local worker has defined to the job's owner node, which serves it."""
         if self.is_elsewhere(job):
-            home = node_of(bytes.fromhex(job))
-            self._members.send(home, peer_messages.CODE, function, code, None)
+            owner_node = node_of(bytes.fromhex(job))
+            self._members.send(owner_node, peer_messages.CODE, function, code, None)
 
     def is_here(self, function: bytes, code: bytes) -> None:
-        """Answer the nodes that have asked for it."""
+        """Send newly available code to the nodes that have requested it."""
         jobs = self._processes.jobs
         for key in [key for key in self._wanted if key[0] == function]:
-            if not self.is_elsewhere(key[1]):  # Another node's job still needs its details.
+            if not self.is_elsewhere(key[1]):  # A remote job's details are still needed.
                 del self._wanted[key]
                 self._tries.pop(key, None)
         for peer, job in sorted(self._asked.pop(function, ())):
             self._members.send(peer, peer_messages.CODE, function, code, jobs.get(job))
 
     def sweep(self) -> None:
-        """Pass by homes that do not answer. A few times a second."""
+        """Expire requests, and fall back to the GCS. Call this a few times a second."""
         for (function, job), since in list(self._wanted.items()):
             if self._loop.now - since > _HOME_S:
                 self._ask_gcs(function, job)
-        for function, askers in list(self._asked.items()):
-            for asker, at in list(askers.items()):
-                if self._loop.now - at > _ASKED_S:
-                    del askers[asker]
-            if not askers:
+        for function, requesters in list(self._asked.items()):
+            for requester, requested_at in list(requesters.items()):
+                if self._loop.now - requested_at > _ASKED_S:
+                    del requesters[requester]
+            if not requesters:
                 del self._asked[function]
 
-    # -- what other nodes say --------------------------------------------------------------------
+    # -- messages from other nodes ---------------------------------------------------------------
 
     def wanted_by(self, peer: NodeId, function: bytes, job: str) -> None:
-        """CODE_WANTED: another node's worker is to run this."""
+        """Handle CODE_REQUEST: a worker on another node needs this function."""
         code = self._catalog.code_of(function)
-        # What a task of another node has defined comes here next, or is on its way already.
+        # Keep the request: code that a remote task has defined may still be in transit.
         self._asked.setdefault(function, {})[peer, job] = self._loop.now
         if code is not None:
             self.is_here(function, code)
 
     def came(self, function: bytes, code: bytes, job: dict[str, Any] | None) -> None:
-        """CODE: a function, and how the job runs that we have asked it for.
+        """Handle CODE: a function's code and, if known, the details of the job that needs it.
 
-        Raises RemoteProtocolError where it is not the code of that name.
+        Raises:
+            RemoteProtocolError: the code does not match its hash.
         """
         if code_hash(code) != function:
-            raise errors.RemoteProtocolError("CODE that is not what it is called")
+            raise errors.RemoteProtocolError("CODE that does not match its hash")
         if job is not None:
             self._processes.jobs[job["job"]] = job
             self._wanted.pop((function, job["job"]), None)
             self._tries.pop((function, job["job"]), None)
         self._arrived(function, code)
 
-    # -- where it is asked for -------------------------------------------------------------------
+    # -- outgoing requests -----------------------------------------------------------------------
 
     def _ask_home(self, function: bytes, job: str) -> bool:
-        home = node_of(bytes.fromhex(job))
-        if home not in self._members:
+        owner_node = node_of(bytes.fromhex(job))
+        if owner_node not in self._members:
             return False
-        self._members.send(home, peer_messages.CODE_WANTED, function, job)
+        self._members.send(owner_node, peer_messages.CODE_WANTED, function, job)
         return True
 
     def _ask_gcs(self, function: bytes, job: str) -> None:
-        """The job's home does not answer: the GCS has what it has put there."""
+        """Request the code from the GCS, where the owner node has stored a copy."""
 
-        def took(found: Any, error: Exception | None) -> None:
+        def on_reply(result: Any, error: Exception | None) -> None:
             if self._wanted.pop((function, job), None) is None:
-                return  # It has come from its home after all.
-            code, details = found if error is None else (None, None)
-            details = details or self._processes.jobs.get(job)  # From OWNED_JOB.
+                return  # The owner node has replied after all.
+            code, details = result if error is None else (None, None)
+            details = details or self._processes.jobs.get(job)  # They may have come with OWNED_JOB.
             if code is None or details is None:
                 self._missing(function, job, error)
                 return
@@ -181,34 +180,38 @@ class CodeElsewhere:
             self._arrived(function, code)
 
         self._wanted[function, job] = float("inf")
-        self._find(function, job, took)
+        self._find(function, job, on_reply)
 
     def _missing(self, function: bytes, job: str, error: Exception | None) -> None:
-        """Neither the job's home nor the GCS has it: ask again, or tell who waits for it."""
-        home = node_of(bytes.fromhex(job))
+        """Retry if neither the owner node nor the GCS has the code, or fail the waiting workers."""
+        owner_node = node_of(bytes.fromhex(job))
         self._tries[function, job] += 1
         has_tries = self._tries[function, job] < _TRIES_MAX
-        over = self._has_ended(job)
-        if home == self._node:
+        has_ended = self._has_ended(job)
+        if owner_node == self._node:
             # A local process may be about to upload the code, so a running job never gives up.
-            retries = has_tries or not over
+            retries = has_tries or not has_ended
         else:
-            over = over or not (home in self._members or self._membership.is_on_its_way(home))
-            retries = has_tries and not over
+            has_ended = has_ended or not (
+                owner_node in self._members or self._membership.is_on_its_way(owner_node)
+            )
+            retries = has_tries and not has_ended
         if retries:
             self._wanted[function, job] = self._loop.now
             self._ask_home(function, job)
             return
         del self._tries[function, job]
-        why = "the job has ended, or its node is gone" if over else f"nobody has it ({error})"
-        refusal = errors.ClusterError(
-            f"the code of function {function.hex()} of job {job} is not to be found: {why}"
+        reason = (
+            "the job has ended, or its node is gone" if has_ended else f"no node has it ({error})"
         )
-        print(refusal, flush=True)
+        failure = errors.ClusterError(
+            f"the code of function {function.hex()} of job {job} is not to be found: {reason}"
+        )
+        print(failure, flush=True)
         waiting = self._processes.waiting_for_function.pop(function, [])
         for process in waiting:
             if self._job_of(process) == job:
-                self._post.answer(process, None, refusal)
+                self._post.answer(process, None, failure)
         others = [process for process in waiting if self._job_of(process) != job]
         if others:
             self._processes.waiting_for_function[function] = others

@@ -1,10 +1,8 @@
-"""Where the GCS is: which voter leads, in which term, and who else may lead tomorrow.
+"""Tracks the current GCS leader, its term, and the voters that could succeed it.
 
-What    Whereabouts hears this from the GCS process beside this node, and from other nodes. Of two
-        things that it hears the one of the later term counts, whoever says it.
-Never   asks anybody, or takes "nobody leads" from a node that does not lead: it may only be cut
-        off from those who do.
-Spec    docs/explanation/cluster.md, "Who has the GCS".
+The information comes from this node's GCS process and from other nodes. The report with the higher
+term wins, whichever node sent it. Only the leader's own node is believed if it reports that there
+is no leader, because any other node may merely be partitioned.
 """
 
 from __future__ import annotations
@@ -14,40 +12,37 @@ from typing import Any
 
 
 class Whereabouts:
-    """What one node knows of it.
+    """One node's knowledge of the GCS leader.
 
     Args:
-        own: where others reach this node, "tcp://HOST:PORT".
+        own: this node's address, "tcp://HOST:PORT".
     """
 
     def __init__(self, own: str) -> None:
         self.own = own
         self.term = 0
-        """Counts up with each leader; 0: nobody has said."""
+        """The highest known Raft term, or 0 before the first report."""
         self.leader = ""
-        """Address of the node beside which it leads; "": nobody is known to."""
+        """The address of the leader's node, or "" if no leader is known."""
         self.voters: list[str] = []
-        """Addresses of all nodes with a vote."""
+        """The addresses of all voters' nodes."""
         self._tries = 0
 
     @property
     def is_here(self) -> bool:
-        """Whether the GCS process beside this node leads."""
+        """Whether this node's GCS process is the leader."""
         return self.leader == self.own
 
     @property
     def fields(self) -> list[Any]:
-        """What other nodes are told."""
+        """The report to send to other nodes."""
         return [self.term, self.leader, self.voters]
 
     def heard(self, term: int, leader: str, voters: Sequence[str], *, of: str = "") -> bool:
-        """Take what somebody says; return whether anything is new.
+        """Merge a report, and return whether anything changed.
 
         Args:
-            term: see above.
-            leader: see above.
-            voters: see above.
-            of: address of the node that says it; this one's where its own GCS process does.
+            source: the address of the reporting node, which is this node's for its own GCS process.
         """
         if term < self.term:
             return False
@@ -55,7 +50,7 @@ class Whereabouts:
             if self.leader not in ("", of):
                 return False
         elif term == self.term and self.leader and not leader == self.leader == of:
-            return False  # A term has one leader, and that one knows best who votes.
+            return False  # A term has one leader, and only its node may update the voters.
         before = self.fields
         if leader != self.leader:
             self._tries = 0
@@ -63,10 +58,10 @@ class Whereabouts:
         return self.fields != before
 
     def next_to_ask(self, linked: Container[str]) -> str:
-        """Return whom to dial where there is no link to the leader: it and all voters in turn.
+        """Return the next address to dial without a link to the leader: it and each voter in turn.
 
         Args:
-            linked: addresses of nodes that would have said who leads.
+            linked: the addresses to skip, because their nodes would have reported a new leader.
         """
         known = dict.fromkeys((self.leader, *self.voters))
         others = [each for each in known if each not in ("", self.own) and each not in linked]
@@ -76,41 +71,39 @@ class Whereabouts:
         return others[(self._tries - 1) % len(others)]
 
     def spare(self, linked: Container[str]) -> int:
-        """Return how many more voters may be lost; below 0 nothing can be written.
-
-        Args:
-            linked: addresses of nodes that are there.
-        """
-        there = sum(each == self.own or each in linked for each in self.voters)
-        return there - (len(self.voters) // 2 + 1)
+        """Return how many more voters may fail. A negative number means there is no quorum."""
+        reachable = sum(each == self.own or each in linked for each in self.voters)
+        return reachable - (len(self.voters) // 2 + 1)
 
     def awaited(self, linked: Container[str]) -> str:
-        """Return a sentence that names the voters that a quorum lacks, or "" if it lacks none."""
-        gone = [each for each in self.voters if each != self.own and each not in linked]
-        if not gone or self.spare(linked) >= 0:
+        """Return a sentence that names the missing voters if there is no quorum, else ""."""
+        unreachable = [each for each in self.voters if each != self.own and each not in linked]
+        if not unreachable or self.spare(linked) >= 0:
             return ""
-        names = ", ".join(each.removeprefix("tcp://") for each in gone)
+        names = ", ".join(each.removeprefix("tcp://") for each in unreachable)
         return (
             f"the GCS has no quorum, and this node waits for {-self.spare(linked)} of these voters:"
             f" {names}"
         )
 
     def missing(self, linked: Container[str]) -> str:
-        """Return in a sentence which of several voters are away, and what that costs, or ""."""
-        gone = [each for each in self.voters if each != self.own and each not in linked]
-        if not gone or len(self.voters) < 2:
+        """Return a sentence that names the unreachable voters and the consequence, or ""."""
+        unreachable = [each for each in self.voters if each != self.own and each not in linked]
+        if not unreachable or len(self.voters) < 2:
             return ""
         spare = self.spare(linked)
         if spare < 0:
-            then = "nothing can be written until one is back"
+            effect = "nothing can be written until one is back"
         elif spare == 0:
-            then = "one more loss stops all writes"
+            effect = "one more loss stops all writes"
         else:
-            then = f"{spare} more may be lost"
-        names = ", ".join(each.removeprefix("tcp://") for each in gone)
-        return f"of {len(self.voters)} nodes that have the cluster's tables {names} is away: {then}"
+            effect = f"{spare} more may be lost"
+        names = ", ".join(each.removeprefix("tcp://") for each in unreachable)
+        return (
+            f"of {len(self.voters)} nodes that have the cluster's tables {names} is away: {effect}"
+        )
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant does not hold."""
+        """Raise AssertionError if an invariant is violated."""
         assert self.term >= 0
-        assert self.own, "a node that others can't reach"
+        assert self.own, "this node has no address"

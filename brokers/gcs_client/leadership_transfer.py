@@ -1,9 +1,9 @@
-"""A node that has the cluster's tables lets go of the lead, and of its vote, before it ends.
+"""Hands over the GCS leadership, and if possible the vote, before a voter's node stops.
 
-What    Departure has another voter lead: so no write waits until others find out that the leader is
-        gone. A node that leaves for good gives its vote to one that follows without, where there is
-        one; without that it keeps it, since two voters are worse than three of which one is away.
-Never   keeps the node longer than _PATIENCE_S; takes the vote of one that is only started again.
+With a leadership transfer, no write has to wait for an election timeout. A node that leaves
+permanently also removes its voter, but only if a learner can replace it: two voters are no more
+available than three with one down. A node that merely restarts keeps its vote. The handover delays
+the node by at most _TIMEOUT_S.
 """
 
 from __future__ import annotations
@@ -20,28 +20,27 @@ from .session import Done
 _PATIENCE_S = 1.0
 _RETRY_S = 0.1
 _SILENT_S = 1.0
-"""Who has said nothing for so long is not to lead, and gets no vote."""
+"""A member that has been silent for this long is not chosen as the leader or the replacement."""
 
 
 class Departure:
-    """That of one node.
+    """The handover of one node.
 
     Args:
-        ask: GcsSession.ask().
-        voter: returns what the GCS process beside the node is called; b"": there is none.
-        whereabouts: of the GCS.
-        is_linked: whether there is a link to the node at an address.
+        request: GcsSession.request().
+        voter: returns the voter id of this node's GCS process, or b"" if there is none.
+        is_linked: returns whether there is a link to the node at an address.
     """
 
     def __init__(
         self,
-        ask: Callable[[Command, Done], None],
+        request: Callable[[Command, Done], None],
         *,
         voter: Callable[[], bytes],
         whereabouts: Whereabouts,
         is_linked: Callable[[str], bool],
     ) -> None:
-        self._ask = ask
+        self._ask = request
         self._voter = voter
         self._whereabouts = whereabouts
         self._is_linked = is_linked
@@ -53,11 +52,13 @@ class Departure:
         self._removes_at = 0.0
 
     def goes_on(self, now: float, *, for_good: bool) -> bool:
-        """Return whether the node is to stay for this, and begin with it; called in each wake.
+        """Start or continue the handover, and return whether the node must keep running for it.
+
+        Call this in every event loop iteration of the shutdown.
 
         Args:
             now: monotonic time in seconds.
-            for_good: the node is to leave, and not only to be started again.
+            is_permanent: whether the node leaves the cluster, as opposed to restarting.
         """
         if self._until is None:
             self._until = now + _PATIENCE_S
@@ -79,13 +80,13 @@ class Departure:
     def _listed(self, rows: list[Any], *, for_good: bool) -> None:
         voter = self._voter()
         members = map(VoterStatus._make, rows)
-        heard = [row for row in members if row.voter_id != voter and row.silent_s < _SILENT_S]
-        heirs = [row for row in heard if row.role == "voter"]
-        self._gives_vote = for_good and len(heirs) < len(heard)
-        if self._whereabouts.is_here and heirs:
+        responsive = [row for row in members if row.voter_id != voter and row.silent_s < _SILENT_S]
+        candidates = [row for row in responsive if row.role == "voter"]
+        self._gives_vote = for_good and len(candidates) < len(responsive)
+        if self._whereabouts.is_here and candidates:
             self._hands_over = True
-            heir = max(heirs, key=lambda row: row.match_index)
-            self._try(Command("VOTER_LEAD", (heir.voter_id,)), lambda _result: None)
+            transferee = max(candidates, key=lambda row: row.match_index)
+            self._try(Command("VOTER_LEAD", (transferee.voter_id,)), lambda _result: None)
         else:
             self._give_vote()
 
@@ -103,12 +104,13 @@ class Departure:
         self._refusal = None
         self._end()
 
-    def _try(self, command: Command, then: Callable[[Any], None]) -> None:
+    def _try(self, command: Command, on_success: Callable[[Any], None]) -> None:
         def done(result: Any, error: GcsError | None) -> None:
             if error is None:
-                then(result)
+                on_success(result)
             elif command.name == "VOTER_REMOVE" and type(error) is GcsError:
-                self._refusal = error  # A new leader may not have heard from all voters yet.
+                # A new leader may not have had a response from every voter yet.
+                self._refusal = error
             else:
                 self._failed(error)
 

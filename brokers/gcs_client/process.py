@@ -1,12 +1,12 @@
-"""The GCS process beside a node: started, started again when it dies or hangs, ended.
+"""Supervises this node's GCS process: starts it, and replaces it if it dies or hangs.
 
-What    The two share a socket: its end tells either of the other's death at once. Each life is
-        reached at the same place in the directory, by this machine alone. Beside one that serves
-        another one waits, with all imported, for the byte on its socket that says that its turn has
-        come: leases run out while nobody renews them, and a busy machine imports for seconds. One
-        that says nothing for too long (brokers/gcs_client/watchdog.py) is killed, and replaced
-        alike.
-Never   speaks with the GCS: that is a session, as every node has one; waits for a process to end.
+The node and the process share a socket, so each notices the other's death at once. Every process
+listens on the same unix socket in the GCS's directory. watchdog.py decides when a silent process is
+killed.
+
+A warm spare waits next to the serving process, with all modules imported, for a start byte on its
+socket. Importing can take seconds on a busy machine, and leases would expire meanwhile. The node's
+event loop never blocks on a process that is exiting.
 """
 
 from __future__ import annotations
@@ -37,56 +37,64 @@ _STOP_TIMEOUT_S = 3.0
 _RETRY_S = 0.1
 _RETRY_S_MAX = 5.0
 _STEADY_S = 10.0
-"""A life that has lasted so long has not failed to start: the next one begins at once."""
+"""A process that has run for this long did not fail to start, so its replacement needs no backoff.
+"""
 _LOOK_S = 0.2
 _DEATH_S = 1.0
 _SPARE_S = 2.0
-"""So long after one serves the next one is made ready: not while the node starts."""
+"""The delay before the spare is started, which keeps it out of the node's own startup."""
 
 Watch = Callable[[int, Callable[[], None]], None]
 
 
 class _Life:
-    """One process, from its start to its end."""
+    """One GCS child process."""
 
-    def __init__(self, directory: str, endpoint: str, more: list[str]) -> None:
-        self.socket, its = socket.socketpair()
+    def __init__(self, directory: str, endpoint: str, extra_args: list[str]) -> None:
+        self.socket, child_socket = socket.socketpair()
         self.ready, ready = os.pipe()
         self.report = b""
         command = [
             *(sys.executable, "-P", "-m", "zray.brokers", "gcs", "--dir", directory),
-            *("--bind", endpoint, "--ready-fd", str(ready), "--life-fd", str(its.fileno())),
-            *more,
+            *(
+                "--bind",
+                endpoint,
+                "--ready-fd",
+                str(ready),
+                "--life-fd",
+                str(child_socket.fileno()),
+            ),
+            *extra_args,
         ]
         try:
             self.child = subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
-                pass_fds=(ready, its.fileno()),
-                start_new_session=True,  # A signal to the node's group is the node's affair.
+                pass_fds=(ready, child_socket.fileno()),
+                start_new_session=True,  # Signals to the node's process group must not reach it.
                 cwd="/",
             )
         finally:
             os.close(ready)
-            its.close()
+            child_socket.close()
         self.socket.setblocking(False)
 
     def begin(self, *, has_others: bool) -> bool:
-        """Let it take the files and serve; False where it is dead already."""
+        """Send the start byte, on which the process opens the files. Return False if it is dead."""
         try:
             return self.socket.send(JOINS if has_others else BEGINS) == 1
         except OSError:
             return False
 
     def close_ready(self) -> None:
-        """Its report was read."""
+        """Close the pipe of the startup report."""
         if self.ready >= 0:
             os.close(self.ready)
             self.ready = -1
 
     @property
     def state(self) -> str:
-        """What its main thread does, as /proc says it: R runs, D waits for a disk, T is stopped."""
+        """The main thread's state in /proc: R is running, D is waiting for a disk, T is stopped."""
         try:
             with open(f"/proc/{self.child.pid}/stat", "rb") as stat:
                 return stat.read().rpartition(b")")[2].split()[0].decode()
@@ -94,31 +102,33 @@ class _Life:
             return ""
 
     def end(self) -> None:
-        """Kill it where it lives; it is gone when is_over() says so."""
+        """Kill the process. It is gone only once has_exited() returns True."""
         self.close_ready()
         self.socket.close()
         with contextlib.suppress(ProcessLookupError):
-            self.child.kill()  # It may hang in its last breath, with the files still its own.
+            self.child.kill()  # It may hang while exiting and still hold the files.
 
     def is_over(self) -> bool:
-        """Reap it; False while it is not dead, since a disk that hangs holds it."""
+        """Reap the process. Return False if it is still alive, for example on a hung disk."""
         return self.child.poll() is not None
 
 
 class GcsProcess:
-    """One GCS for the cluster, by as many processes as it takes.
+    """The supervisor of this node's successive GCS processes.
 
     Args:
-        directory: its own; made if need be, and what is in it is served again.
-        node: id of the node that runs it.
-        address: where other nodes reach that node.
-        begins: an empty directory is that of a new cluster; else it waits to be taken into one.
-        awaits: return when it serves; else tick() starts it, since a node that runs never waits.
-        watch: calls back whenever a descriptor is readable.
-        unwatch: ends that.
+        directory: the GCS's directory. It is created if necessary, and existing tables are served.
+        node: this node's id.
+        address: the address at which other nodes reach this one.
+        bootstrap: whether an empty directory founds a new cluster. Otherwise the process waits for
+            a leader to add it.
+        wait: whether to block until the process serves. Otherwise tick() starts it, which suits a
+            running node.
+        watch: registers a callback for a readable descriptor.
+        unwatch: removes that callback.
 
     Raises:
-        NodeStartError: it did not start; the message has its reason.
+        NodeStartError: the process did not start. The message has the reason.
         OSError: the directory's path is too long for a socket.
     """
 
@@ -135,14 +145,14 @@ class GcsProcess:
     ) -> None:
         self.directory = directory
         self.voter = b""
-        """What it is called among those that vote."""
+        """The process's voter id."""
         self.cluster = ""
-        """Id of the cluster whose tables it had when it was started; "": of none."""
+        """The id of the cluster whose tables the process had at its start, or ""."""
         self.has_others = False
-        """Whether others vote, too: then a directory that was emptied begins no new cluster."""
+        """Whether there are other voters. If so, a wiped directory must not found a new cluster."""
         self._more = ["--node", node.hex(), "--address", address, *(["--begin"] if begins else [])]
         self.endpoint = ipc_endpoint(directory, "gcs.sock")
-        """Where this machine reaches it."""
+        """The local endpoint of the process."""
         self.starts = 0
         self._watch = watch
         self._unwatch = unwatch
@@ -155,7 +165,7 @@ class GcsProcess:
         self._retry_s = _RETRY_S
         self._retry_at: float | None = None
         self._dying: list[_Life] = []
-        """Killed, and not dead yet: the files may still be theirs."""
+        """The killed processes that have not exited yet and may still hold the files."""
         self._stopping = False
         self._silence = Silence(0.0)
         os.makedirs(directory, mode=0o700, exist_ok=True)
@@ -167,56 +177,56 @@ class GcsProcess:
     # -- the first start -------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        """Start it and wait for its report."""
-        life = self._spawn(0.0)
-        while not life.report.endswith(b"\n"):
-            readable = is_readable(life.ready, _FIRST_START_S)
-            part = os.read(life.ready, 65536) if readable else b""
+        """Start the first process and wait for its report."""
+        process = self._spawn(0.0)
+        while not process.report.endswith(b"\n"):
+            readable = is_readable(process.ready, _FIRST_START_S)
+            part = os.read(process.ready, 65536) if readable else b""
             if not part:
-                life.report = json.dumps({"error": "no sign of life: see node.log"}).encode()
+                process.report = json.dumps({"error": "no sign of life: see node.log"}).encode()
                 break
-            life.report += part
-        report: dict[str, Any] = json.loads(life.report)
+            process.report += part
+        report: dict[str, Any] = json.loads(process.report)
         if report.get("error"):
             self._forget_life()
             self._reap()
             raise NodeStartError(f"the GCS did not start: {report['error']}")
-        life.close_ready()
+        process.close_ready()
         self._serves = True
         self.voter = bytes.fromhex(report["voter"])
         self.cluster = report["cluster"]
 
-    # -- lives -----------------------------------------------------------------------------------
+    # -- restarts --------------------------------------------------------------------------------
 
     def _spawn(self, now: float) -> _Life:
-        life, self._spare = self._spare, None
-        if life is not None:
-            self._unwatch(life.socket.fileno())
-            if life.state in STOPPED or not life.begin(has_others=self.has_others):
-                self._end(life)
-                life = None
-        if life is None:
-            life = _Life(self.directory, self.endpoint, self._more)
-            life.begin(has_others=self.has_others)
-        self._life = life
+        process, self._spare = self._spare, None
+        if process is not None:
+            self._unwatch(process.socket.fileno())
+            if process.state in STOPPED or not process.begin(has_others=self.has_others):
+                self._end(process)
+                process = None
+        if process is None:
+            process = _Life(self.directory, self.endpoint, self._more)
+            process.begin(has_others=self.has_others)
+        self._life = process
         self._serves = False
         self._spare_at = None
         self._started_at = now
         self._retry_at = None
         self.starts += 1
-        self._watch(life.socket.fileno(), self._ended)
-        return life
+        self._watch(process.socket.fileno(), self._ended)
+        return process
 
     def _read_ready(self) -> None:
-        life = self._life
-        assert life is not None
-        part = os.read(life.ready, 65536)
-        life.report += part
-        if part and not life.report.endswith(b"\n"):
+        process = self._life
+        assert process is not None
+        part = os.read(process.ready, 65536)
+        process.report += part
+        if part and not process.report.endswith(b"\n"):
             return
-        self._unwatch(life.ready)
-        life.close_ready()
-        report = json.loads(life.report or b'{"error": "it ended before it was ready"}')
+        self._unwatch(process.ready)
+        process.close_ready()
+        report = json.loads(process.report or b'{"error": "it ended before it was ready"}')
         if report.get("error"):
             print(f"the GCS did not start: {report['error']}", flush=True)
         else:
@@ -228,7 +238,7 @@ class GcsProcess:
             print(f"the GCS process {report['pid']} runs", flush=True)
 
     def _ended(self) -> None:
-        """Its end of the socket is closed: it is dead, or about to be."""
+        """Handle the closing of the process's socket: the process is dead or exiting."""
         if self._life is not None and not self._stopping:
             pid = self._life.child.pid
             print(f"the GCS process {pid} has ended; it is started again", flush=True)
@@ -236,16 +246,16 @@ class GcsProcess:
         self._retry_at = 0.0
 
     def _forget_life(self) -> None:
-        life, self._life = self._life, None
-        if life is not None:
-            self._unwatch(life.socket.fileno())
-            if life.ready >= 0:
-                self._unwatch(life.ready)
-            self._end(life)
+        process, self._life = self._life, None
+        if process is not None:
+            self._unwatch(process.socket.fileno())
+            if process.ready >= 0:
+                self._unwatch(process.ready)
+            self._end(process)
 
-    def _end(self, life: _Life) -> None:
-        life.end()
-        self._dying.append(life)
+    def _end(self, process: _Life) -> None:
+        process.end()
+        self._dying.append(process)
 
     def _spare_ended(self) -> None:
         self._forget_spare()
@@ -257,28 +267,28 @@ class GcsProcess:
             self._unwatch(spare.socket.fileno())
             self._end(spare)
 
-    # -- as time goes ----------------------------------------------------------------------------
+    # -- timers ----------------------------------------------------------------------------------
 
     @property
     def due_s(self) -> float:
-        """In how many seconds tick() wants to be called."""
+        """The seconds until tick() must be called."""
         if self._retry_at is not None:
             return 0.005 if self._dying else 0.02
         return _LOOK_S
 
     def tick(self, now: float) -> None:
-        """Start it again where it has died or hangs; have another one ready where it has not."""
+        """Replace a dead or hung process, and keep a spare ready for a healthy one."""
         if self._stopping:
             return
         self._looked_at = now
-        self._dying = [life for life in self._dying if not life.is_over()]
+        self._dying = [process for process in self._dying if not process.is_over()]
         if self._retry_at is None:
             self._see_to_silence(now)
         if self._retry_at is None:
             self._see_to_spare(now)
             return
         if self._dying:
-            return  # Another one would find the files in use.
+            return  # A new process would find the files locked.
         if self._retry_at == 0.0:
             if self._spare is not None or now - self._started_at > _STEADY_S:
                 self._retry_s = _RETRY_S
@@ -290,24 +300,24 @@ class GcsProcess:
             self._watch(self._spawn(now).ready, self._read_ready)
 
     def heard(self, now: float) -> None:
-        """The GCS has said something."""
+        """Record a sign of life from the process."""
         self._silence.heard(now)
 
     def _see_to_silence(self, now: float) -> None:
-        """Kill one that hangs. While it starts it is silent for a reason."""
-        life, silent_s = self._life, self._silence.lasts(now)
-        if life is None:
+        """Kill a hung process. One that is still starting gets a longer timeout."""
+        process, silent_s = self._life, self._silence.lasts(now)
+        if process is None:
             return
         if not self._serves:
             silent_s = now - self._started_at
-            is_stopped = silent_s >= STOPPED_S and life.state in STOPPED
+            is_stopped = silent_s >= STOPPED_S and process.state in STOPPED
             if silent_s >= self._restart_s:
                 self._restart_s *= 2
             elif not is_stopped:
                 return
-        elif silent_s < STOPPED_S or not self._silence.is_over_long(silent_s, life.state):
+        elif silent_s < STOPPED_S or not self._silence.is_over_long(silent_s, process.state):
             return
-        pid = life.child.pid
+        pid = process.child.pid
         text = f"the GCS process {pid} has said nothing for {silent_s:.1f} s: it is replaced"
         print(text, flush=True)
         self._silence.replaced(now)
@@ -324,7 +334,7 @@ class GcsProcess:
             self._watch(self._spare.socket.fileno(), self._spare_ended)
 
     def stop(self) -> None:
-        """End it in order: what it has answered is on disk, and what is queued may leave."""
+        """Stop the process cleanly, allowing it to send its queued replies."""
         self._stopping = True
         self._forget_spare()
         if self._life is not None:
@@ -335,7 +345,8 @@ class GcsProcess:
         self._reap()
 
     def _reap(self) -> None:
-        """At the end, when nobody is left to come back for them."""
-        for life in self._dying:
-            with contextlib.suppress(subprocess.TimeoutExpired):  # A disk that hangs holds it.
-                life.child.wait(_DEATH_S)
+        """Wait briefly for the killed processes, because no later tick() will reap them."""
+        for process in self._dying:
+            # A hung disk may keep it from exiting.
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.child.wait(_DEATH_S)

@@ -1,12 +1,15 @@
-"""A node's part in the GCS: the process beside it, and what others say to it by their links.
+"""Proxies the sessions of other nodes to the GCS process that runs on this node.
 
-What    GcsRelay brings what nodes say by their links (GCS_CALL) to the GCS process, with the name
-        and role that the link has proven, and takes its words to them (GCS_ANSWER). It says when a
-        link has taken them, so that the GCS never sends more than a window ahead; when a link has
-        ended, which is no death; and when nobody listens any more where it led, which is one.
-        Who is no member, since it was declared dead, is a visitor: it hears so from the GCS.
-        While the GCS leads beside another node, who asks here is told where.
-Never   opens a frame that it carries; keeps one for a GCS that is not there: sessions repeat.
+The proxy forwards each GCS_REQUEST with the id and the role that the link has authenticated, and
+returns the replies as GCS_REPLY. It does not parse frames, and buffers none for a GCS process that
+is down, because sessions retransmit. If the leader runs on another node, it redirects the caller
+there.
+
+It also reports on each peer's link (see brokers/gcs/proxied_clients.py): flow control
+acknowledgements, a closed link, which is not a death, and a refused port, which is one.
+
+A guest is a node that completed the handshake but is not a member, usually because it was declared
+dead. It may still reach the GCS, which tells it that it is fenced.
 """
 
 from __future__ import annotations
@@ -48,15 +51,17 @@ if TYPE_CHECKING:
     from .process import GcsProcess
 
 _BATCH_FRAMES = 1000
-"""So much of what the GCS says is heard in one turn of the node's loop."""
+"""The frames to read from the GCS process in one event loop iteration."""
 _UNHEARD_BYTES_MAX = 64 << 20
-"""So much is sent to a GCS that says nothing; what comes then is dropped, and repeated later."""
+"""The bytes that may be sent to a silent GCS process. Further frames are dropped and later
+retransmitted."""
 _SLOW_S = 0.005
-"""Between two looks at a link that had no room for more."""
+"""The polling interval while a link is full."""
 _HERE_S = 0.25
-"""Between two questions to a process that does not lead: it says nothing else to this node."""
+"""The interval between subscriptions to a process that is not the leader, and so sends no replies.
+"""
 _GONE_S = 10.0
-"""So long a death is remembered, for a process that begins to lead: it took no such news before."""
+"""How long a node's death is remembered for a new leader, which ignored it as a follower."""
 _UNTOLD_MAX = 1000
 _VISITORS_MAX = 256
 _LINGER_MS = 200
@@ -64,7 +69,7 @@ _LINGER_MS = 200
 
 @frozen
 class _Visitor:
-    """A node that has greeted us and was not let in."""
+    """A node that completed the handshake but was not admitted as a member."""
 
     link: bytes
     address: str
@@ -73,7 +78,7 @@ class _Visitor:
 
 
 class _Taken:
-    """What a node's link was given and the GCS has not been told of."""
+    """The data that a link has accepted and the proxy has yet to acknowledge to the GCS."""
 
     __slots__ = ("frames", "nbytes")
 
@@ -87,21 +92,19 @@ class _Taken:
 
 
 class GcsRelay:
-    """The GCS process beside this node, and the way to it.
+    """This node's GCS process and the proxy in front of it.
 
     Args:
-        members: the other nodes, and the links to them.
-        loop: of this node.
-        process: the GCS's.
-        peer: the way to it.
-        prober: finds out whether nodes whose links have ended are gone.
-        whereabouts: of the GCS: it may lead elsewhere.
-        links: for the ways to other such processes (raft_transport.py).
-        expected_at: returns the keys that a node at an address may show.
-        is_authority: whether who holds a key may change the list of keys.
-        leads: called with term, leader and voters as this process knows them.
-        received: called with each frame that the GCS says to this node's own session.
-        hears: called with the time while a large one is on its way there.
+        members: the linked nodes.
+        process: the supervisor of the GCS process.
+        peer: the connection to the GCS process.
+        prober: checks whether a node whose link has closed is dead.
+        links: the links for Raft messages (raft_transport.py).
+        expected_at: returns the keys that the node at an address may present.
+        is_authority: returns whether the holder of a key may change the authorized keys.
+        on_leader_info: called with the term, the leader and the voters that the process reports.
+        on_frame: called with each frame for this node's own session.
+        on_progress: called with the time while a large frame for that session is arriving.
     """
 
     def __init__(
@@ -134,25 +137,27 @@ class GcsRelay:
         self._is_authority = is_authority
         self._leads = leads
         self._is_told = False
-        """Whether the process leads, and has said so: it is heard by its answers then."""
+        """Whether the process has reported that it leads. Its replies then show that it is alive.
+        """
         self._here_at = loop.now
         self._gone: dict[NodeId, float] = {}
-        """Nodes that were found dead, and when."""
+        """The time at which each recently dead node was found dead."""
         self._visitors: dict[NodeId, _Visitor] = {}
         self._incoming: dict[NodeId, Assembly] = {}
         self._taken: dict[NodeId, _Taken] = {}
         self._waiting: dict[NodeId, deque[tuple[int, int, bytes]]] = {}
-        """What the GCS has said to nodes whose links had no room: a window at the most."""
+        """The replies that wait for a full link, at most one window per node."""
         self._untold: deque[tuple[bytes, bytes]] = deque(maxlen=_UNTOLD_MAX)
-        """News that the GCS could not be given yet; a new GCS misses nothing by the oldest."""
+        """The notifications that could not be sent yet. A new GCS process does not need the oldest.
+        """
         self._unheard_bytes = 0
         self._starts = self.process.starts
         self._said: deque[list[bytes]] = deque()
-        """What the process has said to this node and its peers, until serve()."""
+        """The frames from the process that wait for serve()."""
         loop.watch(self._peer.descriptor, self._readable, carries=True)
 
     def _readable(self) -> None:
-        """Read what the process says. To other voters it goes on at once: a write waits for it."""
+        """Read from the process. Forward Raft messages at once, because commits wait for them."""
         for _ in range(_BATCH_FRAMES - len(self._said)):
             frames = self._peer.receive()
             if frames is None:
@@ -169,43 +174,43 @@ class GcsRelay:
     # -- to the GCS ------------------------------------------------------------------------------
 
     def send(self, *frames: bytes) -> bool:
-        """Send what this node's own session says, or [peer, role, frame]; False: not just now."""
-        is_much = self._unheard_bytes > _UNHEARD_BYTES_MAX
-        if self._untold or (is_much and not is_soft(frames[-1])):
+        """Send [frame] or [peer, role, frame] to the process. Return False on backpressure."""
+        is_over_limit = self._unheard_bytes > _UNHEARD_BYTES_MAX
+        if self._untold or (is_over_limit and not is_soft(frames[-1])):
             return False
         if not self._peer.send(*frames):
             return False
         self._unheard_bytes += len(frames[-1])
         return True
 
-    def call(self, sender: Sender, offset: int, nbytes: int, piece: bytes) -> None:
-        """GCS_CALL: a piece of what another node says to the GCS.
+    def call(self, sender: Sender, offset: int, nbytes: int, fragment: bytes) -> None:
+        """Handle GCS_REQUEST: one fragment of another node's frame for the GCS.
 
         Args:
-            sender: who has sent it, as its link has proven.
-            offset: of the piece in its frame.
-            nbytes: of the whole frame.
-            piece: the bytes.
+            sender: the authenticated sender.
+            offset: the fragment's offset in its frame.
+            nbytes: the size of the whole frame.
 
         Raises:
-            RemoteProtocolError: it has not greeted us, or no frame may be as large.
+            RemoteProtocolError: the sender has not completed the handshake, or the frame is too
+                large.
         """
         peer = sender.peer
-        greeted = self._members.get(peer) or self._visitors.get(peer)
-        if greeted is None or not may_claim(sender.role, greeted.role):
-            raise RemoteProtocolError("GCS_CALL before LINK_HELLO")
+        client = self._members.get(peer) or self._visitors.get(peer)
+        if client is None or not may_claim(sender.role, client.role):
+            raise RemoteProtocolError("GCS_REQUEST before LINK_HELLO")
         if not self._whereabouts.is_here:
             self._incoming.pop(peer, None)
-            at = self._whereabouts.fields
-            self._members.send_by(self._link_of(peer) or b"", peer_messages.GCS_AT, *at)
+            leader_info = self._whereabouts.fields
+            self._members.send_by(self._link_of(peer) or b"", peer_messages.GCS_AT, *leader_info)
             return
-        frame = self._incoming.setdefault(peer, Assembly()).take(offset, nbytes, piece)
+        frame = self._incoming.setdefault(peer, Assembly()).take(offset, nbytes, fragment)
         if frame is not None:
-            is_authority = greeted.role is Role.NODE and self._is_authority(sender.key)
-            self.send(peer, AUTHORITY if is_authority else greeted.role.value.encode(), frame)
+            is_authority = client.role is Role.NODE and self._is_authority(sender.key)
+            self.send(peer, AUTHORITY if is_authority else client.role.value.encode(), frame)
 
-    def _tell(self, kind: int, peer: NodeId, taken: _Taken | None = None) -> None:
-        frames, nbytes = (0, 0) if taken is None else (taken.frames, taken.nbytes)
+    def _tell(self, kind: int, peer: NodeId, unacked: _Taken | None = None) -> None:
+        frames, nbytes = (0, 0) if unacked is None else (unacked.frames, unacked.nbytes)
         self._untold.append((b"", news(kind, peer, frames, nbytes)))
         self._tell_untold()
 
@@ -219,45 +224,45 @@ class GcsRelay:
         member = self._members.get(peer)
         if member is not None:
             return member.link
-        visitor = self._visitors.get(peer)
-        return None if visitor is None else visitor.link
+        guest = self._visitors.get(peer)
+        return None if guest is None else guest.link
 
     def visited(self, sender: Sender, address: str, role: Role) -> None:
-        """A node has greeted us that is no member: the GCS may have something to tell it."""
+        """Open a link to a node that is not a member, so that the GCS can reply to it."""
         peer = sender.peer
         self._drop_visitor(peer)
         while len(self._visitors) >= _VISITORS_MAX:
             self._visit_ended(next(iter(self._visitors)))
         link = b"visitor " + peer
         self._visitors[peer] = _Visitor(link, address, sender.stream, role)
-        # The keys of nodes are known; those of others are on the lists of few.
-        shown = [sender.key] if sender.key and role is not Role.NODE else []
-        self._members.links.connect(link, address, shown)
+        # Every node knows the keys of nodes, but only a few know those of clients and gateways.
+        keys = [sender.key] if sender.key and role is not Role.NODE else []
+        self._members.links.connect(link, address, keys)
 
     def welcomed(self, peer: NodeId) -> None:
-        """A node is a member now, with a link of its own."""
+        """Drop the guest link of a node that has become a member."""
         self._drop_visitor(peer)
 
     def _drop_visitor(self, peer: NodeId) -> _Visitor | None:
-        visitor = self._visitors.pop(peer, None)
-        if visitor is not None:
-            self._members.links.drop(visitor.link)
-        return visitor
+        guest = self._visitors.pop(peer, None)
+        if guest is not None:
+            self._members.links.drop(guest.link)
+        return guest
 
     def departed(self, sender: Sender) -> None:
-        """A stream of somebody who is no member has ended."""
+        """Handle the closing of a stream from a sender that is not a member."""
         self.voters.departed(sender)
-        visitor = self._visitors.get(sender.peer)
-        if visitor is not None and visitor.stream == sender.stream:
+        guest = self._visitors.get(sender.peer)
+        if guest is not None and guest.stream == sender.stream:
             self._visit_ended(sender.peer)
 
     def _visit_ended(self, peer: NodeId) -> None:
-        visitor = self._drop_visitor(peer)
-        if visitor is not None:
-            self.link_ended(peer, visitor.address)
+        guest = self._drop_visitor(peer)
+        if guest is not None:
+            self.link_ended(peer, guest.address)
 
     def link_ended(self, peer: NodeId, address: str) -> None:
-        """The link to a node is gone, and what was on its way there; is the node, too?"""
+        """Drop the data in flight on a closed link, and probe whether its node is dead."""
         self._incoming.pop(peer, None)
         self._taken.pop(peer, None)
         self._waiting.pop(peer, None)
@@ -268,7 +273,7 @@ class GcsRelay:
 
     @property
     def due_s(self) -> float:
-        """In how many seconds serve() wants to be called, whatever is readable."""
+        """The seconds until serve() must be called, even if no descriptor is readable."""
         if self._peer.has_message():
             return 0.0
         due_s = min(self.process.due_s, self.voters.due_s)
@@ -277,10 +282,10 @@ class GcsRelay:
         return min(due_s, _SLOW_S if self._waiting or self._untold else 60.0)
 
     def serve(self) -> None:
-        """Hand on what the GCS has said, and tell it what has become of links."""
+        """Supervise the process, forward its replies, and notify it of dead nodes."""
         self.process.tick(self._loop.now)
         if self.process.starts != self._starts:
-            # What the one before was told and did not answer is no reason not to speak to this one.
+            # Bytes that the previous process never answered do not count against the new one.
             self._starts, self._unheard_bytes = self.process.starts, 0
             self._is_told = False
             self.voters.process_ended(self._whereabouts.voters)
@@ -288,23 +293,23 @@ class GcsRelay:
         self._ask_who_leads()
         for peer in self._prober.take_gone():
             self._gone = {**self._gone_lately(), peer: self._loop.now}
-            if self._link_of(peer) is None:  # Else it is there again.
+            if self._link_of(peer) is None:  # Otherwise the node has reconnected.
                 self._tell(DEAD, peer)
         self._tell_untold()
         if self._peer.has_message():
-            self._readable()  # Its descriptor does not tell of what was read already.
+            self._readable()  # The descriptor does not signal data that is already buffered.
         while self._said:
             self._heard(self._said.popleft())
         for peer in list(self._waiting):
             self._send_waiting(peer)
 
     def _see_signs_of_life(self) -> None:
-        """What is large is under way for longer than the GCS may be silent."""
+        """Count partial transfers as activity, as a large frame can outlast the watchdog."""
         now = self._loop.now
-        has_said, has_taken = self._peer.signs_of_life()
-        if has_said or has_taken:
+        has_sent, has_received = self._peer.signs_of_life()
+        if has_sent or has_received:
             self.process.heard(now)
-        if has_said:
+        if has_sent:
             self._unheard_bytes = 0
             if self._peer.is_midway:
                 self._hears(now)
@@ -324,50 +329,54 @@ class GcsRelay:
             self._hear_who_leads(*unpack_plain(frames[1]))
 
     def _hear_who_leads(self, term: int, leader: str, voters: list[str]) -> None:
-        did_lead, self._is_told = self._is_told, leader == self._whereabouts.own
+        was_leader, self._is_told = self._is_told, leader == self._whereabouts.own
         self._leads(term, leader, voters)
-        if not self._is_told or did_lead:
+        if not self._is_told or was_leader:
             return
         for peer in self._gone_lately():
             if self._link_of(peer) is None:
                 self._tell(DEAD, peer)
 
     def _gone_lately(self) -> dict[NodeId, float]:
-        return {peer: at for peer, at in self._gone.items() if self._loop.now - at < _GONE_S}
+        return {
+            peer: died_at
+            for peer, died_at in self._gone.items()
+            if self._loop.now - died_at < _GONE_S
+        }
 
     def _bring(self, sender: bytes, role: bytes, frame: bytes) -> None:
-        """Give the process what another one says; where it takes nothing now, that is lost."""
+        """Pass a Raft message to the process. It is dropped if the process accepts nothing now."""
         self._peer.send(sender, role, frame)
 
     def _answer(self, peer: NodeId, frame: bytes) -> None:
         if self._link_of(peer) is None:
-            return  # The GCS has been told, or is about to be, that it has ended.
+            return  # The GCS has been or will be notified that the link is closed.
         waiting = self._waiting.setdefault(peer, deque())
         if is_renewal(frame):
             waiting.appendleft((0, len(frame), frame))
         else:
-            waiting.extend((offset, len(frame), piece) for offset, piece in pieces(frame))
+            waiting.extend((offset, len(frame), fragment) for offset, fragment in pieces(frame))
         self._send_waiting(peer)
 
     def _send_waiting(self, peer: NodeId) -> None:
-        """Hand to a link what it has room for; what else it carries goes in between."""
+        """Send fragments while the link has room, so other messages can go between them."""
         members, link = self._members, self._link_of(peer)
         waiting = self._waiting[peer]
-        taken = self._taken.setdefault(peer, _Taken())
+        unacked = self._taken.setdefault(peer, _Taken())
         while waiting and link is not None and not members.is_clogged(link):
-            offset, nbytes, piece = waiting.popleft()
+            offset, nbytes, fragment = waiting.popleft()
             message = (peer_messages.GCS_ANSWER, offset, nbytes)
-            if not members.send_by(link, *message, payloads=(piece,)):
+            if not members.send_by(link, *message, payloads=(fragment,)):
                 members.overflows(peer)
-            taken.nbytes += len(piece)
-            taken.frames += offset + len(piece) == nbytes
+            unacked.nbytes += len(fragment)
+            unacked.frames += offset + len(fragment) == nbytes
         if not waiting:
             del self._waiting[peer]
-        if taken.is_much:
+        if unacked.is_much:
             self._tell(TAKEN, peer, self._taken.pop(peer))
 
     def close(self) -> None:
-        """Hang up and end the GCS process, in order."""
+        """Close the connections and stop the GCS process cleanly."""
         self.voters.close()
         self._loop.unwatch(self._peer.descriptor)
         self._peer.close(_LINGER_MS)

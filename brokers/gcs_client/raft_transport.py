@@ -1,11 +1,9 @@
-"""What the GCS processes of voters say to each other, brought from node to node.
+"""Carries Raft messages between the GCS processes of the voters, by way of their nodes.
 
-What    VoterLinks has a link of its own to each node beside which another voter is, by its address:
-        voters have to meet before they can say who is a member. What is larger than a message of a
-        link goes in pieces, and what is short in between. The GCS process is told at once when the
-        way to another one ends.
-Never   opens a frame; keeps more than a few for who can't be reached: voters repeat what counts.
-Spec    docs/explanation/cluster.md, "Who has the GCS".
+The transport has links of its own, keyed by address and independent of the cluster's membership:
+the voters must elect a leader before the GCS can admit any member. Large frames are fragmented, and
+small ones go between the fragments. Queues are bounded, because Raft retransmits. When a link
+closes, the GCS process is notified at once, so that it can start an election early.
 """
 
 from __future__ import annotations
@@ -28,27 +26,28 @@ if TYPE_CHECKING:
     from zray.net.peer_router import Sender
 
 _FRAMES_UNREACHED_MAX = 16
-"""Kept for a voter that is not connected: the first ones open the way."""
+"""The frames to queue for a voter that is not connected yet."""
 _FRAMES_MAX = 1000
 _BYTES_MAX = 8 << 20
-"""Beyond them a voter that does not read gets nothing more, until it has read some."""
+"""Frames beyond these limits are dropped until the voter has read some."""
 _LARGE_BYTES_MAX = 64 << 20
-"""Of large frames that wait for their turn."""
+"""The limit on the queued fragments of large frames, per voter."""
 _SLOW_S = 0.005
-"""Between two looks at a link that had no room for more."""
+"""The polling interval while a link is full."""
 _REDIAL_S = 0.3
-"""A voter that we hear and do not reach is dialled anew: libzmq waits ever longer by itself."""
+"""A voter that reaches this node but is not reachable is dialled again after this time, because
+libzmq's own backoff keeps growing."""
 
 
 class VoterLinks:
-    """The ways from this node's GCS process to the others, and back.
+    """The links between this node's GCS process and those of the other nodes.
 
     Args:
-        own: address of this node.
-        links: for this alone, under voter_name().
-        loop: of this node.
-        expected_at: returns the keys that a node at an address may show; none: any node's.
-        bring: gives this node's GCS process [who, VOTER, frame].
+        own: this node's address.
+        links: links for this transport alone, under the name from voter_name().
+        expected_at: returns the keys that the node at an address may present. An empty result
+            allows any node's key.
+        deliver: passes [sender, VOTER, frame] to this node's GCS process.
     """
 
     def __init__(
@@ -67,10 +66,10 @@ class VoterLinks:
         self._bring = bring
         self._incoming: dict[bytes, Assembly] = {}
         self._large: dict[str, deque[tuple[int, int, bytes]]] = {}
-        """Pieces of large frames that wait, by address: offset, length of the frame, piece."""
+        """The queued (offset, frame size, fragment) tuples of large frames, by address."""
         self._dialled_at: dict[str, float] = {}
         self._refused: dict[str, str] = {}
-        """Why voters are not dialled, for people."""
+        """The last logged reason for not dialling each address."""
         self._more = False
         loop.watch(links.descriptor, self._readable)
 
@@ -80,39 +79,39 @@ class VoterLinks:
     # -- from this node's GCS process ------------------------------------------------------------
 
     def send(self, address: str, frame: bytes) -> None:
-        """Bring a frame to the voter beside the node at an address, or drop it."""
+        """Send a frame to the voter at an address, or drop it if the queue is full."""
         link = address.encode()
         if not self._links.knows(link) and not self._dial(address):
             return
         waiting_len, waiting_bytes = self._links.queued(link)
         is_up = self._links.is_connected(link)
         if len(frame) <= PIECE_BYTES:
-            most = _FRAMES_MAX if is_up else _FRAMES_UNREACHED_MAX
-            if waiting_len < most and waiting_bytes < _BYTES_MAX:
+            frames_max = _FRAMES_MAX if is_up else _FRAMES_UNREACHED_MAX
+            if waiting_len < frames_max and waiting_bytes < _BYTES_MAX:
                 self._send(address, 0, len(frame), frame)
             return
-        large = self._large.get(address)
-        if not is_up or sum(len(piece) for *_, piece in large or ()) > _LARGE_BYTES_MAX:
+        fragments = self._large.get(address)
+        if not is_up or sum(len(fragment) for *_, fragment in fragments or ()) > _LARGE_BYTES_MAX:
             return
-        if large is None:
-            large = self._large[address] = deque()
-        large.extend((offset, len(frame), piece) for offset, piece in pieces(frame))
+        if fragments is None:
+            fragments = self._large[address] = deque()
+        fragments.extend((offset, len(frame), fragment) for offset, fragment in pieces(frame))
         self._send_large(address)
 
-    def _send(self, address: str, offset: int, nbytes: int, piece: bytes) -> bool:
+    def _send(self, address: str, offset: int, nbytes: int, fragment: bytes) -> bool:
         header = frames.pack(peer_messages.GCS_VOTER, self._own, offset, nbytes, payloads=1)
-        return self._links.send(address.encode(), header, (piece,))
+        return self._links.send(address.encode(), header, (fragment,))
 
     def _send_large(self, address: str) -> None:
-        large = self._large[address]
-        while large and self._links.queued(address.encode())[1] < PIECE_BYTES:
-            if not self._send(address, *large.popleft()):
-                large.clear()
-        if not large:
+        fragments = self._large[address]
+        while fragments and self._links.queued(address.encode())[1] < PIECE_BYTES:
+            if not self._send(address, *fragments.popleft()):
+                fragments.clear()
+        if not fragments:
             del self._large[address]
 
     def _dial(self, address: str) -> bool:
-        """Open the way; False where that was tried just now, or no key of who is there counts."""
+        """Connect. Return False if it is too soon to retry, or the node's key is not allowed."""
         now = self._loop.now
         if now - self._dialled_at.get(address, float("-inf")) < _REDIAL_S:
             return False
@@ -127,33 +126,33 @@ class VoterLinks:
         return True
 
     def process_ended(self, voters: Sequence[str]) -> None:
-        """This node's GCS process was started again: the others need not wait for the former."""
+        """Tell the other voters that this GCS process has restarted, to spare them a timeout."""
         for address in voters:
             if address != self._own and self._links.is_connected(address.encode()):
                 self._send(address, 0, 0, b"")
 
-    # -- from others -----------------------------------------------------------------------------
+    # -- from other voters -----------------------------------------------------------------------
 
-    def take(self, sender: Sender, address: str, offset: int, nbytes: int, piece: bytes) -> None:
-        """GCS_VOTER: a piece of what the GCS process beside another node says to this one.
+    def take(self, sender: Sender, address: str, offset: int, nbytes: int, fragment: bytes) -> None:
+        """Handle GCS_RAFT: one fragment of a Raft message from another node.
 
         Raises:
-            RemoteProtocolError: it is none.
+            RemoteProtocolError: the fragment is malformed.
         """
         link = address.encode()
-        is_out_of_reach = self._links.knows(link) and not self._links.is_connected(link)
-        if is_out_of_reach and self._loop.now - self._dialled_at[address] >= _REDIAL_S:
+        is_unreachable = self._links.knows(link) and not self._links.is_connected(link)
+        if is_unreachable and self._loop.now - self._dialled_at[address] >= _REDIAL_S:
             self._links.drop(link)
             self._dial(address)
         if not nbytes:
             self._ended(address)
             return
-        frame = self._incoming.setdefault(sender.peer, Assembly()).take(offset, nbytes, piece)
+        frame = self._incoming.setdefault(sender.peer, Assembly()).take(offset, nbytes, fragment)
         if frame is not None:
             self._bring(sender.peer[:PROCESS_ID_BYTES], VOTER, frame)
 
     def departed(self, sender: Sender) -> None:
-        """A stream has ended: what has come of a frame is not continued."""
+        """Discard the partial frame of a stream that has closed."""
         self._incoming.pop(sender.peer, None)
 
     def _ended(self, address: str) -> None:
@@ -164,18 +163,18 @@ class VoterLinks:
 
     @property
     def is_behind(self) -> bool:
-        """Whether serve() has something to send on."""
+        """Whether serve() has fragments to send."""
         return bool(self._large)
 
     @property
     def due_s(self) -> float:
-        """In how many seconds serve() wants to be called, whatever is readable."""
+        """The seconds until serve() must be called, even if no descriptor is readable."""
         if self._more:
             return 0.0
         return _SLOW_S if self._large else 60.0
 
     def serve(self) -> None:
-        """Send on, and tell the GCS process whom it can't reach."""
+        """Send queued fragments, and notify the GCS process of closed links."""
         if not self._more and not self._large:
             return
         if self._more:
@@ -187,14 +186,15 @@ class VoterLinks:
             self._send_large(address)
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the links."""
         self._loop.unwatch(self._links.descriptor)
         self._links.close(0)
 
 
 def voter_name(node: NodeId) -> bytes:
-    """Return what a node calls itself where it speaks for its GCS process.
+    """Return the name that a node uses on the links of its Raft transport.
 
-    An inbox has one stream of each name: links between members must not end for this one.
+    A receiver keeps one stream per name, so this must differ from the name on the node's peer
+    links.
     """
     return node + VOTER

@@ -1,10 +1,12 @@
-"""A session with the GCS, as a node's poll loop drives it.
+"""A client session with the GCS, driven by a node's event loop.
 
-What    Numbers commands, keeps them until they are answered, and sends them again when the answer
-        or the GCS is late or new: each happens exactly once and in the order of the asking.
-        Answers are taken in that order too, so what is unanswered is one run of numbers.
-        Beats keep the node's lease; watches follow ranges of the tables without a gap.
-Never   waits, opens a socket, reads a clock; keeps more than its bounds; drops an ask silently.
+The session numbers its commands and keeps them until they are answered. It retransmits them with
+exponential backoff, and at once if the leader changes. The GCS deduplicates them
+(brokers/gcs/state_machine.py), so each write runs exactly once and in order. Replies are accepted
+only in order, so the unanswered commands always form one contiguous range.
+
+The session also sends the heartbeats that renew the node's lease, and maintains its watches. It
+never blocks, opens no socket and reads no clock. Every request ends in a reply or an error.
 """
 
 from __future__ import annotations
@@ -49,14 +51,16 @@ BEAT_S = 0.25
 RESEND_S = 0.5
 RESEND_S_MAX = 4.0
 RESEND_BYTES_PER_S = 16 << 20
-"""What waits for its answer is given so much longer: sent again it would only be slower."""
+"""The assumed throughput, which extends the retransmission timeout of a large queue. Resending
+early would only slow it down."""
 
 QUEUE_LEN_MAX = 16_384
 QUEUE_BYTES_MAX = 256 << 20
 WINDOW_LEN_MAX = 4_096
 WINDOW_BYTES_MAX = 8 << 20
 MESSAGE_BYTES_MAX = 64 << 10
-"""Of several commands. Small, so that the GCS does the first ones while the others are written."""
+"""The size limit of a message with several commands. It is small so that the GCS can run the first
+ones while the others are being sent."""
 
 
 Done = Callable[[Any, GcsError | None], None]
@@ -78,14 +82,15 @@ class GcsSession:
     """One process's session with the GCS.
 
     Args:
-        send: takes one frame for the GCS; False where it can't just now.
-        new_id: returns 16 random bytes, for the session and each that follows it.
+        send: sends one frame to the GCS, and returns False if it can't do so now.
+        new_id: returns 16 random bytes, as the id of this session and of each later one.
         now: monotonic time in seconds, as in every method.
-        client: who this is, in words, for the GCS's records.
-        on_lost: called with GcsFencedError (this node was declared dead: end its actors, then
-            join again) or GcsSessionLostError (the GCS has lost its files, or this process was
-            silent for an hour: join again). A new session has begun already, every unanswered
-            ask has failed with the same error, and all watches read anew.
+        client: a description of this client for the GCS's records.
+        on_lost: called when the session ends. With GcsFencedError, this node was declared dead and
+            must end its actors before it joins again. With GcsSessionLostError, the GCS has lost
+            its files or this process was silent for an hour, and the node must join again. By then
+            a new session has begun, all pending requests have failed with the same error, and all
+            watched ranges are being read again.
     """
 
     def __init__(
@@ -111,20 +116,20 @@ class GcsSession:
         self._loads_number = -1
         self._watched_at = now
         self._is_comparing = False
-        """Whether an answer is awaited behind which nothing is on its way that was told before."""
+        """Whether a NOOP is in flight as a barrier: its reply follows all earlier watch events."""
         self._load: bytes | None = None
         self._next_beat = now
         self._next_expiry = now
         self.trouble = ""
-        """Why it can write nothing now, as far as its owner knows."""
+        """The reason why the GCS can't commit now, if the session's owner knows it."""
         self.heard_at = now
-        """When the GCS was last heard, in monotonic seconds."""
+        """The monotonic time of the last frame from the GCS."""
         self.resent = 0
-        """How often unanswered commands were sent again."""
+        """The number of retransmitted commands."""
         self._begin()
 
     def _begin(self) -> None:
-        """Start a session; its first command makes it known."""
+        """Start a new session, and queue the command that opens it."""
         self.session = self._new_id()
         self.incarnation = 0
         self.lease_s = NODE_LEASE_S
@@ -138,31 +143,31 @@ class GcsSession:
         self._resend_s = RESEND_S
         self._ask(Command("SESSION_OPEN", (self._client,)), None, float("inf"))
 
-    # ------------------------------------------------------------------------------------ asking
+    # -- requests --------------------------------------------------------------------------------
 
     def ask(self, command: Command, done: Done, *, timeout_s: float = ASK_TIMEOUT_S) -> None:
-        """Send a command; `done(result, error)` is called once, never from inside ask().
+        """Queue a command. `done(result, error)` is called exactly once, never from this method.
 
-        It leaves with the next flush() or tick(). Commands happen in the order of their asking;
-        a read sees all writes that were asked for before it.
+        The next flush() or tick() sends it. Commands run in the order of their requests, and a read
+        sees all writes that were requested before it.
 
         Args:
-            command: a row of commands.py that writes or reads.
-            done: gets (result, None) or (None, error). GcsError: refused, nothing was written.
-                GcsUnavailableError: no answer in time, it may or may not happen still.
-                GcsFencedError, GcsSessionLostError: see `on_lost`.
-            timeout_s: seconds until the answer has to be there.
+            command: a read or a write from brokers/gcs/commands.py.
+            done: receives (result, None) or (None, error). A plain GcsError means that the command
+                was refused and wrote nothing. GcsUnavailableError means a timeout, so the command
+                may or may not run. For GcsFencedError and GcsSessionLostError, see `on_lost`.
+            timeout_s: the seconds to wait for the reply.
 
         Raises:
-            LocalProtocolError: the command is malformed, or none of a session's.
-            GcsUnavailableError: too much is unanswered already; it was not sent.
+            LocalProtocolError: the command is malformed, or is neither a read nor a write.
+            GcsUnavailableError: too many requests are pending (backpressure). It was not sent.
         """
         try:
-            row = check_command(command)
+            spec = check_command(command)
         except RemoteProtocolError as error:
             raise LocalProtocolError(str(error)) from None
-        if row.effect not in ("write", "read"):
-            raise LocalProtocolError(f"{command.name} is no command of a session")
+        if spec.effect not in ("write", "read"):
+            raise LocalProtocolError(f"{command.name} can't be sent as a sequenced command")
         if len(self._asked) >= QUEUE_LEN_MAX or self._queue_bytes >= QUEUE_BYTES_MAX:
             raise GcsUnavailableError(
                 f"{len(self._asked)} commands ({self._queue_bytes} bytes) wait for the GCS "
@@ -172,20 +177,20 @@ class GcsSession:
         self._ask(command, done, self._now + timeout_s)
 
     def _ask(self, command: Command, done: Done | None, deadline: float) -> None:
-        asked = _Asked(packb((command.name, command.fields)), done, deadline, command.name)
+        request = _Asked(packb((command.name, command.fields)), done, deadline, command.name)
         if not self._asked:
             self._progress_at = self._now
-        self._asked[self._next] = asked
-        self._queue_bytes += len(asked.packed)
+        self._asked[self._next] = request
+        self._queue_bytes += len(request.packed)
         self._next += 1
 
     def _ask_for_ranges(self, command: Command, done: Done) -> None:
-        """Ask on behalf of a watch: it has no deadline, since it has nobody to tell of it."""
+        """Queue a watch's command. It has no deadline, as no caller could handle a timeout."""
         self._ask(command, done, float("inf"))
 
     @property
     def unanswered(self) -> int:
-        """How many commands wait for their answers."""
+        """The number of pending commands."""
         return len(self._asked)
 
     # ------------------------------------------------------------------------------- conveniences
@@ -202,42 +207,42 @@ class GcsSession:
         pid: int = 0,
         role: str = "node",
     ) -> None:
-        """Make this session that of a node; `done` gets its new incarnation.
+        """Bind this session to a node. `done` receives the node's new incarnation.
 
-        From then on beats keep its lease, whose end is `lease_expires_at`, counted from the moment
-        at which the last answered beat was sent: the GCS declares the node dead later than that.
+        Heartbeats then renew the lease. `lease_expires_at` is counted from the sending of the last
+        answered heartbeat, so it always precedes the time at which the GCS declares the node dead.
 
         Raises:
-            GcsUnavailableError: as ask() does.
+            GcsUnavailableError: as for request().
         """
-        asked_at = self._now
+        sent_at = self._now
 
-        def joined(result: Any, error: GcsError | None) -> None:
+        def on_reply(result: Any, error: GcsError | None) -> None:
             if error is None:
                 self.incarnation = result
-                self.lease_expires_at = max(self.lease_expires_at, asked_at + self.lease_s)
+                self.lease_expires_at = max(self.lease_expires_at, sent_at + self.lease_s)
                 self._next_beat = self._now
             done(result, error)
 
         fields = (node_id, dict(addresses), dict(resources), dict(labels), host, pid, role)
         # No deadline: a node may wait for a quorum for days.
-        self.ask(Command("JOIN", fields), joined, timeout_s=float("inf"))
+        self.ask(Command("JOIN", fields), on_reply, timeout_s=float("inf"))
 
     def set_load(self, row: bytes) -> None:
-        """Report this node's row of the load table; beats repeat it, where this is lost."""
+        """Report this node's load. Heartbeats repeat the report in case it is lost."""
         self._load = row
         if self.incarnation:
             self._send_soft(Command("LOAD", (row,)))
 
     def put_function(self, code: bytes, done: Done, *, timeout_s: float = ASK_TIMEOUT_S) -> bytes:
-        """Store code in chunks and return its hash; `done` gets whether it was new.
+        """Store code in chunks and return its hash. `done` receives whether the code was new.
 
         Raises:
-            LocalProtocolError: it is larger than 100 MiB.
-            GcsUnavailableError: as ask() does; nothing can be found under the hash.
+            LocalProtocolError: the code is larger than 100 MiB.
+            GcsUnavailableError: as for request(). The code is then not visible under its hash.
         """
-        name = code_hash(code)
-        *chunks, last = function_commands(name, code)
+        function_id = code_hash(code)
+        *chunks, last = function_commands(function_id, code)
         if len(chunks) >= FUNCTION_CHUNKS_MAX:
             raise LocalProtocolError(
                 f"a function of {len(code)} bytes is refused: the bound is "
@@ -245,25 +250,27 @@ class GcsSession:
                 " its ref"
             )
         for chunk in chunks:
-            # A chunk that is refused is missing at the end, which tells `done`.
+            # If a chunk is refused, the last command fails too and reports that to `done`.
             self.ask(Command(*chunk), lambda _result, _error: None, timeout_s=timeout_s)
         self.ask(Command(*last), done, timeout_s=timeout_s)
-        return name
+        return function_id
 
-    def get_function(self, name: bytes, done: Done, *, timeout_s: float = ASK_TIMEOUT_S) -> None:
-        """Read code by its hash; `done` gets the bytes, or None where the hash is not known.
+    def get_function(
+        self, function_id: bytes, done: Done, *, timeout_s: float = ASK_TIMEOUT_S
+    ) -> None:
+        """Read code by its hash. `done` receives the bytes, or None if the hash is unknown.
 
         Raises:
-            GcsUnavailableError: as ask() does.
+            GcsUnavailableError: as for request().
         """
         parts: list[bytes] = []
         deadline = self._now + timeout_s
 
-        def ask(index: int) -> None:
-            command = Command("FUNCTION_GET", (name, index))
-            self.ask(command, took, timeout_s=max(0.0, deadline - self._now))
+        def request_chunk(index: int) -> None:
+            command = Command("FUNCTION_GET", (function_id, index))
+            self.ask(command, on_chunk, timeout_s=max(0.0, deadline - self._now))
 
-        def took(result: Any, error: GcsError | None) -> None:
+        def on_chunk(result: Any, error: GcsError | None) -> None:
             if error is not None or result is None:
                 done(None, error)
                 return
@@ -271,27 +278,30 @@ class GcsSession:
             parts.append(chunk)
             if len(parts) * CHUNK_BYTES_MAX < code_bytes:
                 try:
-                    ask(len(parts))
+                    request_chunk(len(parts))
                 except GcsUnavailableError as full:
                     done(None, full)
                 return
             code = b"".join(parts)
-            if code_hash(code) != name:
-                done(None, GcsError(f"code {name.hex()} is damaged in the GCS; put it again"))
+            if code_hash(code) != function_id:
+                done(
+                    None, GcsError(f"code {function_id.hex()} is damaged in the GCS; put it again")
+                )
                 return
             done(code, None)
 
-        ask(0)
+        request_chunk(0)
 
     # ---------------------------------------------------------------------------------- watching
 
     def watch(self, table: str, prefix: bytes, on_range: OnRange) -> None:
-        """Follow a range: first what is in it, then each change once, in order, without a gap.
+        """Watch a range: `on_range` gets its content, and then each change once and in order.
 
-        After a gap that can't be filled `on_range` gets the whole range again (`reset`).
+        If the GCS has compacted changes that are missing here, `on_range` gets the whole range
+        again, with `reset`.
 
         Raises:
-            LocalProtocolError: there is no such table, or there are RANGES_MAX watches already.
+            LocalProtocolError: the table is unknown, or there are RANGES_MAX watches already.
         """
         self._check_soft(Command("WATCH", (table, prefix, 0)))
         if self._ranges.is_full:
@@ -302,21 +312,22 @@ class GcsSession:
         self._ranges.add(table, prefix, on_range)
 
     def unwatch(self, table: str, prefix: bytes) -> None:
-        """Stop following a range."""
+        """Stop watching a range."""
         self._ranges.remove(table, prefix)
         self._set_watch(Command("UNWATCH", (table, prefix)))
 
     def catch_up(self, table: str, prefix: bytes, done: Callable[[], None]) -> None:
-        """Read a range that is watched once more, and call `done` when it is here as it is now.
+        """Read a watched range again, and call `done` once the local copy is up to date.
 
-        An answer alone does not say that: a GCS that has begun anew tells of changes behind it.
+        A reply alone does not prove that, because a new leader sends watch events after its
+        replies.
         """
-        # A write, in front of the read: only who leads still can answer it.
+        # A write precedes the read, because only a current leader can commit it.
         self._ask(Command("NOOP", ()), None, float("inf"))
         self._ranges.read_now(table, prefix, done)
 
     def watch_loads(self, on_loads: OnLoads) -> None:
-        """Get the rows of all nodes that have one, then those that change."""
+        """Subscribe to the load reports of all nodes, and then to their changes."""
         self._on_loads = on_loads
         self._watch_loads()
 
@@ -331,7 +342,7 @@ class GcsSession:
             raise LocalProtocolError(str(error)) from None
 
     def _set_watch(self, command: Command) -> None:
-        """Set or end a watch. One that is lost shows in the answer to the next beat."""
+        """Send WATCH or UNWATCH. If it is lost, the next heartbeat reply reveals that."""
         self._watched_at = self._now
         self._send_soft(command)
 
@@ -347,25 +358,25 @@ class GcsSession:
     # --------------------------------------------------------------------------------- receiving
 
     def hears(self, now: float) -> None:
-        """A part of a large frame has come: what is awaited may be in it, or behind it."""
+        """Postpone retransmission while a large frame arrives, as it may hold the replies."""
         self.heard_at = self._progress_at = now
 
     def received(self, frame: bytes, now: float) -> None:
-        """Take one frame from the GCS; calls what is done.
+        """Handle one frame from the GCS, and run the callbacks of the answered requests.
 
         Raises:
-            RemoteProtocolError: the frame is malformed, and ignored.
+            RemoteProtocolError: the frame is malformed. It is ignored.
         """
         kind, fields = unpack(frame, to_gcs=False)
-        boot, *rest = fields
-        if boot < self._boot:
-            return  # Of one that leads no more: who leads now has said something already.
+        term, *rest = fields
+        if term < self._boot:
+            return  # The frame comes from a deposed leader.
         self._now = now
         self.heard_at = now
         if kind == ANSWERS:
             self._reason = "it answers slowly"
-        if boot != self._boot:
-            self._met(boot)
+        if term != self._boot:
+            self._met(term)
         if kind == EVENTS:
             self._ranges.events(*rest)
         elif kind == COMPACTED:
@@ -376,12 +387,12 @@ class GcsSession:
             self._take(kind, rest[1:])
 
     def _take(self, kind: int, fields: list[Any]) -> None:
-        """Take a message to this very session."""
+        """Handle a message that is addressed to this session."""
         if kind == ANSWERS:
             self._take_answers(*fields)
         elif kind == EXPECTED:
             (number,) = fields
-            # Lost on the way: each message behind it is refused, but one repetition is enough.
+            # After a loss the GCS refuses every later message, but one retransmission is enough.
             is_new = number != self._expected or self._now - self._expected_at > RESEND_S / 2
             if is_new and self._first <= number < self._unsent:
                 self._expected, self._expected_at = number, self._now
@@ -390,119 +401,125 @@ class GcsSession:
             self._take_renewal(*fields)
         elif kind == REFUSED:
             reason, text = fields
-            lost = GcsFencedError if reason == "fenced" else GcsSessionLostError
-            self._lose(lost(text))
+            error_class = GcsFencedError if reason == "fenced" else GcsSessionLostError
+            self._lose(error_class(text))
         elif kind == UNAVAILABLE:
             self._reason = fields[0]
 
-    def _met(self, boot: bytes) -> None:
-        """Another life of the GCS: it has none of what was on its way to the one before."""
+    def _met(self, term: bytes) -> None:
+        """Resend the requests and the watches to a new leader, which knows neither."""
         is_first = not self._boot
-        self._boot = boot
+        self._boot = term
         self._loads_number = -1
         if not is_first:
             self._send_again(self._first)
             self._watch_again()
 
-    def _take_answers(self, first: int, answers: list[list[Any]]) -> None:
+    def _take_answers(self, first: int, replies: list[list[Any]]) -> None:
         session = self.session
-        for number, (ok, value) in enumerate(answers, first):
+        for number, (ok, value) in enumerate(replies, first):
             if session != self.session:
-                return  # An answer has ended the session.
+                return  # A reply has ended the session.
             if number < self._first or number >= self._unsent:
                 continue
             if number > self._first:
-                # An answer before it was lost, and will come again in front of this one.
+                # An earlier reply was lost. The retransmission brings both, in order.
                 if self._now - self._progress_at > RESEND_S / 2:
                     self._send_again(self._first)
                 return
             self._answered(number, ok, value)
 
     def _answered(self, number: int, ok: bool, value: Any) -> None:
-        asked = self._asked.pop(number)
-        self._queue_bytes -= len(asked.packed)
+        request = self._asked.pop(number)
+        self._queue_bytes -= len(request.packed)
         self._first = number + 1
         self._progress_at = self._now
         self._resend_s = RESEND_S
         if ok:
-            if asked.done is not None:
-                asked.done(value, None)
+            if request.done is not None:
+                request.done(value, None)
             return
         error = _error_of(value)
         if isinstance(error, GcsFencedError):
-            self._lose(error, asked.done)
-        elif asked.done is not None:
-            asked.done(None, error)
+            self._lose(error, request.done)
+        elif request.done is not None:
+            request.done(None, error)
 
     def _take_renewal(self, stamp: float, incarnation: int, watches: list[list[Any]]) -> None:
         if incarnation and incarnation == self.incarnation:
             self.lease_expires_at = max(self.lease_expires_at, stamp + self.lease_s)
         elif self.incarnation:
-            self._next_beat = self._now  # Now that it knows that we hear it, it will renew.
+            # The GCS renews the lease once it knows that replies arrive.
+            self._next_beat = self._now
         if stamp > self._watched_at:
-            self._compare({(table, prefix): told for table, prefix, told in watches})
+            self._compare({(table, prefix): reported for table, prefix, reported in watches})
 
-    def _compare(self, told: dict[tuple[str, bytes], int]) -> None:
-        """Find out by what the GCS has told whether anything of it was lost on the way."""
-        if self._positions().keys() - told.keys():
+    def _compare(self, reported: dict[tuple[str, bytes], int]) -> None:
+        """Detect lost events by comparing the GCS's watch positions with the local ones."""
+        if self._positions().keys() - reported.keys():
             self._watch_again()
-        elif self._is_behind(told) and not self._is_comparing:
-            # The answer to a beat may have overtaken it; that to a command comes behind it.
+        elif self._is_behind(reported) and not self._is_comparing:
+            # The heartbeat reply may have overtaken the events, but a command's reply can't.
             self._is_comparing = True
-            self._ask(Command("NOOP", ()), partial(self._compared, told), float("inf"))
+            self._ask(Command("NOOP", ()), partial(self._compared, reported), float("inf"))
 
-    def _compared(self, told: dict[tuple[str, bytes], int], _: Any, error: GcsError | None) -> None:
+    def _compared(
+        self, reported: dict[tuple[str, bytes], int], _: Any, error: GcsError | None
+    ) -> None:
         self._is_comparing = False
-        if error is None and self._is_behind(told):
+        if error is None and self._is_behind(reported):
             self._watch_again()
 
     def _positions(self) -> dict[tuple[str, bytes], int]:
-        """Return how far each watch has come here."""
+        """Return the local position of each watch."""
         positions = self._ranges.positions()
         if self._on_loads is not None:
             positions["load", b""] = self._loads_number
         return positions
 
-    def _is_behind(self, told: dict[tuple[str, bytes], int]) -> bool:
-        return any(at < told.get(place, at) for place, at in self._positions().items())
+    def _is_behind(self, reported: dict[tuple[str, bytes], int]) -> bool:
+        return any(
+            position < reported.get(range_key, position)
+            for range_key, position in self._positions().items()
+        )
 
     def _take_loads(self, first: int, last: int, rows: dict[bytes, bytes]) -> None:
         if self._on_loads is None or last < self._loads_number:
             return
         if first > self._loads_number + 1:
-            self._watch_loads()  # Some were lost on the way.
+            self._watch_loads()  # Some reports were lost.
             return
         self._loads_number = last
         if rows:
             self._on_loads(rows)
 
     def _lose(self, error: GcsError, done: Done | None = None) -> None:
-        """Begin another session; what was asked in this one has failed."""
-        failed = [done, *(asked.done for asked in self._asked.values())]
+        """Fail all pending requests, and start a new session."""
+        failed = [done, *(request.done for request in self._asked.values())]
         self._begin()
         self._ranges.read_again()
-        for one in failed:
-            if one is not None:
-                one(None, error)
+        for callback in failed:
+            if callback is not None:
+                callback(None, error)
         if self._on_lost is not None:
             self._on_lost(error)
 
     # ----------------------------------------------------------------------------------- sending
 
     def _send_again(self, number: int) -> None:
-        """Send again from this number on."""
+        """Retransmit from this sequence number on."""
         if number < self._unsent:
             self.resent += self._unsent - number
             self._unsent = number
             self.flush()
 
     def rerouted(self) -> None:
-        """The way to the GCS is a new one: what was sent on the old one may be lost."""
+        """Retransmit requests and watches after a change of route, which may have lost messages."""
         self._send_again(self._first)
         self._watch_again()
 
     def flush(self) -> None:
-        """Send what was asked; at the end of a wake, so that asks share messages."""
+        """Send the queued requests. Call this once per loop iteration, to batch them."""
         window = WINDOW_BYTES_MAX
         end = min(self._next, self._first + WINDOW_LEN_MAX)
         while self._unsent < end:
@@ -521,66 +538,69 @@ class GcsSession:
                 return
             self._unsent = last
 
-    def _sent_bytes(self, enough: int) -> int:
-        """Return the bytes sent and not answered, or some number beyond `enough`."""
-        if self._queue_bytes <= enough:
+    def _sent_bytes(self, limit: int) -> int:
+        """Return the bytes in flight, only precisely enough to compare them with `limit`."""
+        if self._queue_bytes <= limit:
             return 0
         size = 0
         for number in range(self._first, self._unsent):
             size += len(self._asked[number].packed)
-            if size > enough:
+            if size > limit:
                 break
         return size
 
     def tick(self, now: float) -> None:
-        """Do what is due: beats, deadlines, repetitions. To be called about ten times a second."""
+        """Run heartbeats, timeouts and retransmissions. Call this about ten times a second."""
         self._now = now
         if now >= self._next_expiry:
             self._next_expiry = now + _EXPIRE_S
             self._expire(now)
             self._ranges.tick()
-        patience_s = self._resend_s + self._queue_bytes / RESEND_BYTES_PER_S
-        if self._unsent > self._first and now - self._progress_at >= patience_s:
-            # Twice as late each time: a GCS that is slow must not be made slower.
+        timeout_s = self._resend_s + self._queue_bytes / RESEND_BYTES_PER_S
+        if self._unsent > self._first and now - self._progress_at >= timeout_s:
+            # Exponential backoff keeps retransmissions from slowing a slow GCS further.
             self._progress_at = now
             self._resend_s = min(self._resend_s * 2, RESEND_S_MAX)
             self._send_again(self._first)
         if now >= self._next_beat:
             self._next_beat = now + BEAT_S
-            beat = packb(("RENEW", (now, now - self.heard_at, self._load)))
-            self._send(pack(SOFT, self.session, self._first, [beat]))
+            heartbeat = packb(("RENEW", (now, now - self.heard_at, self._load)))
+            self._send(pack(SOFT, self.session, self._first, [heartbeat]))
         self.flush()
 
     def _expire(self, now: float) -> None:
-        late = [
-            (number, asked)
-            for number, asked in self._asked.items()
-            if asked.deadline <= now and asked.done is not None
+        expired = [
+            (number, request)
+            for number, request in self._asked.items()
+            if request.deadline <= now and request.done is not None
         ]
-        for number, asked in late:
-            # Its number must be answered still, but it must not take effect any later than this.
-            self._asked[number] = _Asked(_NOOP, None, float("inf"), asked.name)
-            self._queue_bytes += len(_NOOP) - len(asked.packed)
+        for number, request in expired:
+            # The sequence number must still be used, but a retransmission must not run the command
+            # late.
+            self._asked[number] = _Asked(_NOOP, None, float("inf"), request.name)
+            self._queue_bytes += len(_NOOP) - len(request.packed)
         silent_s = now - self.heard_at
-        for _, asked in late:
-            if asked.done is not None:
+        for _, request in expired:
+            if request.done is not None:
                 text = (
-                    f"the GCS has not answered {asked.name} in time"
+                    f"the GCS has not answered {request.name} in time"
                     f" ({self.trouble or self._reason}; last heard "
                     f"{silent_s:.1f} s ago), which may or may not have happened; look at the GCS "
                     "process and its log, then try again"
                 )
-                asked.done(None, GcsUnavailableError(text))
+                request.done(None, GcsUnavailableError(text))
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant does not hold."""
-        assert list(self._asked) == list(range(self._first, self._next)), "numbers with a hole"
+        """Raise AssertionError if an invariant is violated."""
+        assert list(self._asked) == list(range(self._first, self._next)), (
+            "the sequence numbers have a gap"
+        )
         assert self._first <= self._unsent <= self._next
-        assert self._queue_bytes == sum(len(asked.packed) for asked in self._asked.values())
+        assert self._queue_bytes == sum(len(request.packed) for request in self._asked.values())
 
 
 def _error_of(value: Any) -> GcsError:
-    """Return the error that an answer tells of."""
+    """Convert an error reply into an exception."""
     well_formed = type(value) is list and len(value) == 2 and type(value[1]) is str
     code, text = value if well_formed else ("internal", repr(value))
     if code == "fenced":

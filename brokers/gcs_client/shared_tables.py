@@ -1,9 +1,8 @@
-"""What a program finds from anywhere: named actors, key-value pairs, code, jobs.
+"""The interface of the tables that all nodes share: named actors, key-value pairs, code, jobs.
 
-What    One interface with answers by callback, and two that have it: OwnTables, of a node without
-        a GCS process, answers at once from the tables in its own process; those of a cluster,
-        which ask the GCS, are in brokers/gcs_client/tables.py.
-Never   decides whether an actor lives: its home node does.
+Results are delivered by callback. StandaloneTables, for a node without a GCS process, answers from
+the node's local tables. GcsTables in tables.py implements the interface for a cluster. Neither
+decides whether an actor is alive: only the actor's owner node does.
 """
 
 from __future__ import annotations
@@ -19,21 +18,23 @@ from ..lineage.local_tables import Catalog
 from ..processes.loop import Loop
 
 Done = Callable[[Any, Exception | None], None]
-"""Called once with (result, None) or (None, error)."""
+"""A callback that is called once, with (result, None) or (None, error)."""
 
 Hold = Callable[[ActorId], None]
-"""Takes a hold of an actor for who asks for it by its name, before anybody says that it lives."""
+"""Adds a reference to an actor for the process that looks it up, before the actor is confirmed
+alive."""
 
 
 FindActor = Callable[[str, str, Hold, Done], None]
-"""SharedTables.find_actor()."""
+"""The signature of SharedTables.find_actor()."""
 
 Settled = Callable[[int, Exception | None], None]
-"""Called once with how many lives an actor has had, 0 where it is dead, or with an error."""
+"""A callback that is called once, with an actor's number of incarnations (0 if it is dead) or an
+error."""
 
 
 class OwnActor(Protocol):
-    """What is told of a living actor of this node."""
+    """The fields that the tables need of a living actor that this node owns."""
 
     actor: ActorId
     class_id: bytes
@@ -41,45 +42,45 @@ class OwnActor(Protocol):
 
 
 class SharedTables(Protocol):
-    """What is the same from every node that shares it."""
+    """The tables that look the same from every node."""
 
     def register_actor(
         self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec, done: Done
     ) -> None:
-        """Record a named actor of a job (in hex); `done` gets whether the name was free."""
+        """Register a named actor of a job (in hex). `done` receives whether the name was free."""
         ...
 
     def actor_changed(
         self, actor: ActorId, state: str, worker: ProcessId, incarnation: int, restarts_left: int
     ) -> None:
-        """An actor of this node is in another state, or another worker."""
+        """Record the new state or worker of an actor that this node owns."""
         ...
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:
-        """An actor of this node has ended: its name is free, or will be with free_name().
+        """Record an actor's death and free its name, or keep the name until free_name().
 
-        Either way the dispatcher hears of it when nobody finds the actor by its name any more.
+        In both cases the actor manager is notified once lookups by name no longer find the actor.
         """
         ...
 
     def free_name(self, actor: ActorId) -> None:
-        """Nothing of a dead actor runs any more."""
+        """Free the kept name of a dead actor, which has now certainly stopped running."""
         ...
 
-    def after_registration(self, actor: ActorId, then: Callable[[], None]) -> None:
-        """Call when an actor of this node that is being registered, if so, has been."""
+    def after_registration(self, actor: ActorId, callback: Callable[[], None]) -> None:
+        """Call `callback` after the actor's pending registration, or at once if there is none."""
         ...
 
-    def find_actor(self, name: str, namespace: str, hold: Hold, done: Done) -> None:
-        """Find a living actor; `done` gets [actor, details], and who asks holds it, or None."""
+    def find_actor(self, name: str, namespace: str, add_ref: Hold, done: Done) -> None:
+        """Look up a living actor and add a reference. `done` receives [actor, details] or None."""
         ...
 
     def actor_names(self, namespace: str | None, done: Done) -> None:
-        """Find all names; `done` gets [namespace, name] of each."""
+        """List the named actors. `done` receives [namespace, name] for each."""
         ...
 
     def kv(self, op: str, arguments: list[Any], done: Done) -> None:
-        """Serve one KV request; `done` gets its answer."""
+        """Run one key-value request. `done` receives its result."""
         ...
 
     def mark_detached(self, actor: ActorId) -> None:
@@ -87,37 +88,35 @@ class SharedTables(Protocol):
         ...
 
     def put_function(self, function: bytes, code: bytes) -> None:
-        """Keep code that this node's processes have sent."""
+        """Store code that a local process has sent."""
         ...
 
     def get_function(self, function: bytes, job: str, done: Done) -> None:
-        """Find code and where its job imports from; `done` gets [code, details], each or None."""
+        """Look up code and the job's details. `done` receives [code, details]; each may be None."""
         ...
 
     def job_started(self, driver: ProcessId, pid: int, entrypoint: str, now: float) -> None:
-        """A driver has connected to this node."""
+        """Record that a driver has connected to this node."""
         ...
 
     def job_ended(self, driver: ProcessId, state: str, now: float) -> None:
-        """A driver of this node has gone."""
+        """Record that a driver of this node has ended."""
         ...
 
 
 class OwnTables:
-    """Those of a node that shares them with nobody.
+    """The shared tables of a node that is not in a cluster.
 
     Args:
-        catalog: has them.
-        loop: of the node.
-        actors: of the node, as long as they live.
-        is_ending: whether an end of one is under way.
-        when_settled: ActorEnds.when_settled(), for those.
-        name_is_free: called with a dead one that nobody finds by its name any more.
+        actors: the living actors that this node owns.
+        is_ending: returns whether an actor is being terminated.
+        when_settled: calls back once no termination of an actor is in progress.
+        on_name_freed: called with a dead actor once lookups by name no longer find it.
     """
 
     def __init__(
         self,
-        catalog: Catalog,
+        local_tables: Catalog,
         loop: Loop,
         *,
         actors: Mapping[ActorId, OwnActor],
@@ -125,7 +124,7 @@ class OwnTables:
         when_settled: Callable[[ActorId, float, Settled], None],
         name_is_free: Callable[[ActorId], None],
     ) -> None:
-        self._catalog = catalog
+        self._catalog = local_tables
         self._loop = loop
         self._actors = actors
         self._is_ending = is_ending
@@ -135,17 +134,17 @@ class OwnTables:
     def register_actor(
         self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec, done: Done
     ) -> None:
-        """Record a named actor of a job (in hex); `done` gets whether the name was free."""
+        """Register a named actor of a job (in hex). `done` receives whether the name was free."""
 
-        def settled(lives: int, error: Exception | None) -> None:
-            if lives or error is not None:
+        def settled(incarnations: int, error: Exception | None) -> None:
+            if incarnations or error is not None:
                 done(False, error)
             else:
                 self.register_actor(actor, class_id, job, details, done)
 
         try:
             holder = self._catalog.actor_created(actor, class_id, job, details)
-        except GcsError as error:  # Who makes the actor waits for the answer.
+        except GcsError as error:  # The actor's creator is waiting for a reply.
             done(False, error)
             return
         if holder is None:
@@ -156,69 +155,69 @@ class OwnTables:
     def actor_changed(
         self, actor: ActorId, state: str, worker: ProcessId, incarnation: int, restarts_left: int
     ) -> None:
-        """Nobody else is to know."""
+        """Do nothing: there is no other node to inform."""
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:
-        """Nobody else is to know; the catalog has freed its name."""
+        """Report the name as free, because the local tables have already released it."""
         self._name_is_free(actor)
 
     def free_name(self, actor: ActorId) -> None:
-        """Nobody else is to know."""
+        """Do nothing: a standalone node never keeps a dead actor's name."""
 
-    def after_registration(self, actor: ActorId, then: Callable[[], None]) -> None:
-        """Call at once: a registration never waits."""
-        then()
+    def after_registration(self, actor: ActorId, callback: Callable[[], None]) -> None:
+        """Call `callback` at once, because a local registration is synchronous."""
+        callback()
 
-    def find_actor(self, name: str, namespace: str, hold: Hold, done: Done) -> None:
-        """Find a living actor; `done` gets [actor, details], and who asks holds it, or None."""
-        if not self.find_own(name, namespace, hold, done, again=self.find_actor):
+    def find_actor(self, name: str, namespace: str, add_ref: Hold, done: Done) -> None:
+        """Look up a living actor and add a reference. `done` receives [actor, details] or None."""
+        if not self.find_own(name, namespace, add_ref, done, again=self.find_actor):
             done(None, None)
 
     def find_own(
-        self, name: str, namespace: str, hold: Hold, done: Done, *, again: FindActor
+        self, name: str, namespace: str, add_ref: Hold, done: Done, *, again: FindActor
     ) -> bool:
-        """Answer with this node's living actor of a name; False: there is none, nobody is answered.
+        """Look up a name among this node's actors. Return False, without a reply, if none has it.
 
-        Of one that is about to end nobody is told: who asks waits until it has, and asks `again`.
+        If the actor is being terminated, the lookup waits for that and continues with `retry`.
         """
         actor = self._catalog.actor_named(name, namespace)
         if actor is None:
             return False
 
-        def settled(lives: int, error: Exception | None) -> None:
+        def settled(incarnations: int, error: Exception | None) -> None:
             if error is not None:
                 done(None, error)
-            elif lives:
-                hold(actor)
+            elif incarnations:
+                add_ref(actor)
                 done([actor, self._actors[actor].details], None)
             else:
-                again(name, namespace, hold, done)
+                again(name, namespace, add_ref, done)
 
         if actor not in self._actors and not self._is_ending(actor):
-            return False  # It is being registered, or its node has forgotten it.
+            return False  # The actor is still being registered, or this node has forgotten it.
         self._when_settled(actor, self._loop.now, settled)
         return True
 
     def actor_names(self, namespace: str | None, done: Done) -> None:
-        """Find all names; `done` gets [namespace, name] of each."""
+        """List the named actors. `done` receives [namespace, name] for each."""
         done(self._catalog.actor_names(namespace), None)
 
     def kv(self, op: str, arguments: list[Any], done: Done) -> None:
-        """Serve one KV request; `done` gets its answer."""
+        """Run one key-value request. `done` receives its result."""
         done(self._catalog.kv(op, arguments), None)
 
     def mark_detached(self, actor: ActorId) -> None:
         """Do nothing: this node sees all its actors."""
 
     def put_function(self, function: bytes, code: bytes) -> None:
-        """Nobody else is to know; the catalog has it already."""
+        """Do nothing: the local tables already have the code."""
 
     def get_function(self, function: bytes, job: str, done: Done) -> None:
-        """Find nothing that is not here."""
+        """Look up code in the local tables."""
         done([self._catalog.code_of(function), None], None)
 
     def job_started(self, driver: ProcessId, pid: int, entrypoint: str, now: float) -> None:
-        """Nobody else is to know; the catalog has it already."""
+        """Do nothing: the local tables already have the job."""
 
     def job_ended(self, driver: ProcessId, state: str, now: float) -> None:
-        """Nobody else is to know; the catalog has it already."""
+        """Do nothing: the local tables already have the job's end."""

@@ -1,9 +1,8 @@
-"""Which node the GCS names as successor when this one is dead.
+"""Registers this node's successor, the node that takes over on failover, with the GCS.
 
-What    The successor is the node that keeps this one's lineage. Another one is named when that
-        changes. Until the GCS has answered nobody knows which of the two would be named, so
-        there is none to count on.
-Never   decides who keeps lineage (brokers/lineage/replication.py); takes over what a dead node had.
+The successor is the node that replicates this node's lineage (brokers/lineage/replication.py).
+While a change is in flight, the GCS might name either the old or the new node, so this node relies
+on neither.
 """
 
 from __future__ import annotations
@@ -18,27 +17,27 @@ from .session import Done
 
 
 class Succession:
-    """The successor of one node.
+    """The registration of one node's successor.
 
     Args:
-        node: this one.
-        ask: GcsSession.ask().
-        keeper: returns the node that keeps the lineage, b"" for none.
-        changed: called with each successor, and with b"" when it is one no more.
+        node: this node's id.
+        request: GcsSession.request().
+        lineage_replica: returns the node that replicates the lineage, or b"".
+        on_changed: called with each new successor, and with b"" when it ceases to be one.
     """
 
     def __init__(
         self,
         node: NodeId,
-        ask: Callable[[Command, Done], None],
+        request: Callable[[Command, Done], None],
         *,
         keeper: Callable[[], NodeId],
         changed: Callable[[NodeId], None],
     ) -> None:
         self.successor: NodeId = b""
-        """As the GCS has it; b"" also while that is not known."""
+        """The successor that the GCS has confirmed, or b"" if there is none or it is uncertain."""
         self._node = node
-        self._ask = ask
+        self._ask = request
         self._keeper = keeper
         self._changed = changed
         self._incarnation = 0
@@ -46,7 +45,7 @@ class Succession:
         self._is_asked = False
 
     def joined(self, incarnation: int) -> None:
-        """The GCS has taken this node in, perhaps again: it knows of no successor."""
+        """Start over after this node has joined: a new incarnation has no successor."""
         self._incarnation = incarnation
         self._set(b"", is_known=True)
         self._is_asked = False
@@ -59,25 +58,25 @@ class Succession:
             self._changed(successor)
 
     def look(self) -> None:
-        """Name another one if need be; a few times a second, and when a node comes or goes."""
-        keeper = self._keeper()
+        """Register a changed successor. Call this periodically and on membership changes."""
+        replica = self._keeper()
         if not self._incarnation or self._is_asked:
             return
-        if self._is_known and keeper == self.successor:
+        if self._is_known and replica == self.successor:
             return
         self._set(b"", is_known=False)
         self._is_asked = True
         incarnation = self._incarnation
 
-        def answered(is_named: object, error: GcsError | None) -> None:
+        def on_reply(is_registered: object, error: GcsError | None) -> None:
             if incarnation != self._incarnation:
-                return  # What this node was named in a life before says nothing.
+                return  # The reply concerns an earlier incarnation.
             self._is_asked = False
-            if error is None and is_named:
-                self._set(keeper, is_known=True)
+            if error is None and is_registered:
+                self._set(replica, is_known=True)
                 self.look()
 
         try:
-            self._ask(Command("SUCCESSOR", (self._node, incarnation, keeper)), answered)
+            self._ask(Command("SUCCESSOR", (self._node, incarnation, replica)), on_reply)
         except GcsUnavailableError:
-            self._is_asked = False  # Too much waits for the GCS: with the next look.
+            self._is_asked = False  # The session's queue is full. The next tick retries.

@@ -1,10 +1,12 @@
-"""The shared tables of a cluster: asked of the GCS, answered when it has answered.
+"""The shared tables of a cluster, backed by the GCS.
 
-What    Named actors are registered there before they begin, so that a name has one holder in the
-        whole cluster; what lives on this node is found without asking, since only an actor's home
-        frees its name. Whether the holder of a name lives its home says, which counts who holds
-        it: an answer that names an actor waits for that, and until the home can be reached.
-Never   waits, or loses a question: each is answered once, at the latest with an error.
+A named actor is registered with the GCS before it starts, so each name has one holder in the whole
+cluster. Actors that this node owns are found without the GCS, because only the owner node frees an
+actor's name.
+
+The GCS knows which actor has a name, but only the owner node, which counts the references, knows
+whether that actor is alive. A lookup therefore also asks the owner node, and waits until that node
+is reachable. Every request gets exactly one reply, which may be an error.
 """
 
 from __future__ import annotations
@@ -35,18 +37,18 @@ from .shared_tables import Done, Hold, OwnActor, OwnTables, Settled
 
 _HOME_TIMEOUT_S = 5.0
 _AGAIN_S = 0.1
-"""After so long a name is asked for again that a dead actor is about to free."""
+"""The delay before retrying a name that a dead actor is about to free."""
 _SHOWN = ("class", "methods", "pending", "data_only", "recovery", "async", "concurrency")
-"""Of an actor's details: what a handle is made of."""
+"""The fields of an actor's details that a handle needs."""
 
 
 @define
 class _Awaited:
-    """Somebody has to do with an actor whose home is not linked yet."""
+    """A request about an actor whose owner node is not linked yet."""
 
     actor: ActorId
     then: Callable[[Exception | None], None]
-    """Called when it is, or is gone; or with an error."""
+    """Called with None once the owner node is linked or dead, or with an error on timeout."""
     until: float
 
 
@@ -54,20 +56,17 @@ class GcsTables:
     """The tables that all nodes of a cluster share.
 
     Args:
-        node: that asks.
-        session: with the GCS; another one may begin in it at any time.
-        role: of the node among the others.
-        members: the others.
-        membership: which of them can't be reached now, and may live.
-        loop: of the node.
-        catalog: what it has written down.
-        processes: its own.
-        actors: its own, as long as they live.
-        when_settled: ActorEnds.when_settled(), for those.
-        ask: ActorsElsewhere.ask(), for those of others.
-        home: returns who has the books of an actor; b"": nobody; None: that is not known yet.
-        own: what the node has by itself.
-        name_is_free: called with a dead one that nobody finds by its name any more.
+        node: this node's id.
+        session: the GCS session, which may be replaced by a new one at any time.
+        role: this node's role.
+        members: the linked nodes.
+        membership: knows the nodes that are unreachable but may be alive.
+        actors: the living actors that this node owns.
+        when_settled: calls back once no termination of such an actor is in progress.
+        query_remote: asks the owner node of any other actor whether it is alive.
+        owner_node: returns the node that manages an actor: b"" for none, None if not yet known.
+        standalone: answers the lookups of this node's own actors.
+        on_name_freed: called with a dead actor once lookups by name no longer find it.
     """
 
     def __init__(
@@ -104,15 +103,15 @@ class GcsTables:
         self._name_is_free = name_is_free
         self._registering: dict[ActorId, list[Callable[[], None]]] = {}
         self._registered: dict[ActorId, dict[str, Any]] = {}
-        """Living named actors of this node, as the GCS was told of them."""
+        """The records, as sent to the GCS, of the living named actors that this node owns."""
         self._marked: set[ActorId] = set()
         self._kept_names: dict[ActorId, tuple[str, str]] = {}
-        """Of dead actors, whose last host may not know it yet."""
+        """The names of dead actors that may still be running on their executing nodes."""
         self._refused: list[tuple[float, Callable[[], None]]] = []
-        """Registrations under a name that is about to be free, and when to try again."""
+        """The registrations that wait for a name to become free, with the time of their retry."""
         self._awaited: list[_Awaited] = []
         self.failures = 0
-        """What the GCS was to be told and could not be, where nobody waits for an answer."""
+        """The number of failed updates that no caller was waiting for."""
 
     def _ask(self, name: str, *fields: Any, done: Done, timeout_s: float = ASK_TIMEOUT_S) -> None:
         if not may_ask(self._role, name):
@@ -124,53 +123,57 @@ class GcsTables:
             done(None, error)
 
     def _tell(self, name: str, *fields: Any, frees: ActorId = b"") -> None:
-        """Ask where nobody waits for the answer: it is repeated for as long as it takes.
+        """Send an update that no caller waits for. It is retransmitted without a deadline.
 
-        frees: the dead actor whose name nobody has when it is done.
+        Args:
+            frees: the dead actor whose name this update releases.
         """
 
-        def told(result: Any, error: Exception | None) -> None:
+        def on_reply(result: Any, error: Exception | None) -> None:
             self._told(result, error)
             if frees:
                 self._name_is_free(frees)
 
-        self._ask(name, *fields, done=told, timeout_s=float("inf"))
-        # Machines command at the end of a wake, after the session was flushed.
+        self._ask(name, *fields, done=on_reply, timeout_s=float("inf"))
+        # Updates are issued at the end of an event loop iteration, after the session's flush.
         self._session.flush()
 
     def _told(self, _result: Any, error: Exception | None) -> None:
         if error is None or isinstance(error, errors.GcsSessionLostError):
-            return  # After the latter all that is still true is told again.
+            return  # After a lost session, on_joined() sends the current state again.
         self.failures += 1
         if self.failures < 20:
-            print(f"the GCS has refused what it was told: {error}", flush=True)
+            print(f"the GCS has refused an update: {error}", flush=True)
 
     # -- named actors ----------------------------------------------------------------------------
 
     def register_actor(
         self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec, done: Done
     ) -> None:
-        """Record a named actor of a job (in hex); `done` gets whether the name was free."""
+        """Register a named actor of a job (in hex). `done` receives whether the name was free."""
         record = self._record(actor, class_id, job, details)
         self._registering[actor] = []
         deadline = self._loop.now + ASK_TIMEOUT_S
 
-        def registered(holder: Any, error: Exception | None) -> None:
+        def on_reply(holder: Any, error: Exception | None) -> None:
             if error is None and holder is not None and self._loop.now < deadline:
                 if holder == b"":
-                    again()
+                    retry_later()
                 else:
-                    self._ask_home(holder, lambda lives, why: asked(holder, lives, why))
+                    self._ask_home(
+                        holder,
+                        lambda incarnations, reason: on_holder_state(holder, incarnations, reason),
+                    )
                 return
             finish(holder, error)
 
-        def asked(holder: ActorId, lives: int, error: Exception | None) -> None:
-            if lives or error is not None:
+        def on_holder_state(holder: ActorId, incarnations: int, error: Exception | None) -> None:
+            if incarnations or error is not None:
                 finish(holder, error)
             else:
-                again()
+                retry_later()
 
-        def again() -> None:
+        def retry_later() -> None:
             self._refused.append((self._loop.now + _AGAIN_S, register))
 
         def finish(holder: Any, error: Exception | None) -> None:
@@ -179,14 +182,15 @@ class GcsTables:
                 free = self._catalog.actor_created(actor, class_id, job, details) is None
                 self._registered[actor] = record
             elif isinstance(error, errors.GcsUnavailableError):
-                # It may have happened, or happen still: then nobody would ever free the name.
+                # The registration may have succeeded or may still, and would then hold the name
+                # forever.
                 self._ask("ACTOR_UPDATE", actor, {"state": "dead"}, done=_ignore)
             done(free, error)
-            for then in self._registering.pop(actor):
-                then()
+            for callback in self._registering.pop(actor):
+                callback()
 
         def register() -> None:
-            self._ask("ACTOR_REGISTER", record, done=registered)
+            self._ask("ACTOR_REGISTER", record, done=on_reply)
 
         register()
 
@@ -208,7 +212,7 @@ class GcsTables:
         }
 
     def inherit_actor(self, actor: OwnActor) -> None:
-        """An actor of a dead node is this one's now: the GCS has it, if it has a name."""
+        """Take over the GCS's record of a dead node's actor, if it is named or detached."""
         if actor.details["name"] is not None:
             job = actor.details["env"][JOB_VARIABLE]
             self._registered[actor.actor] = self._record(
@@ -223,13 +227,15 @@ class GcsTables:
         self._marked.add(actor)
         self._tell("TRANSACT", [], [["put", "cluster", detached_key(actor), b""]], [])
 
-    def end_unknown(self, home: NodeId) -> None:
-        """Free the names that actors of a dead home have, of whose end this node was not told."""
+    def end_unknown(self, owner_node: NodeId) -> None:
+        """End the actors of a dead owner node that this node does not know, to free their names."""
 
-        def ask(after: bytes) -> None:
-            self._ask("RANGE", "actors", home[:NODE_PREFIX_BYTES], PAGE_LEN_MAX, after, done=took)
+        def request_page(after: bytes) -> None:
+            self._ask(
+                "RANGE", "actors", owner_node[:NODE_PREFIX_BYTES], PAGE_LEN_MAX, after, done=on_page
+            )
 
-        def took(page: Any, error: Exception | None) -> None:
+        def on_page(page: Any, error: Exception | None) -> None:
             if error is not None:
                 self._told(None, error)
                 return
@@ -238,14 +244,14 @@ class GcsTables:
                 if actor not in self._actors and ActorRecord.field_of(packed, "state") != "dead":
                     self._tell("ACTOR_END", actor, False)
             if more:
-                ask(rows[-1][0])
+                request_page(rows[-1][0])
 
-        ask(b"")
+        request_page(b"")
 
     def actor_changed(
         self, actor: ActorId, state: str, worker: ProcessId, incarnation: int, restarts_left: int
     ) -> None:
-        """Tell the GCS of a named actor's state."""
+        """Send the new state of a named actor to the GCS."""
         record = self._registered.get(actor)
         if record is None:
             return
@@ -259,7 +265,7 @@ class GcsTables:
         self._tell("ACTOR_UPDATE", actor, changes)
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:
-        """Free the name of an actor of this node, or keep it until free_name()."""
+        """Free the name of a dead actor that this node owned, or keep it until free_name()."""
         if actor in self._marked:
             self._marked.remove(actor)
             self._tell("TRANSACT", [], [["delete", "cluster", detached_key(actor)]], [])
@@ -273,38 +279,38 @@ class GcsTables:
             self._tell("ACTOR_END", actor, keeps_name, frees=actor)
 
     def free_name(self, actor: ActorId) -> None:
-        """Nothing of a dead actor runs any more."""
+        """Free the kept name of a dead actor, which has now certainly stopped running."""
         name = self._kept_names.pop(actor, None)
         if name is not None:
             self._tell("NAME_RELEASE", *name, actor, frees=actor)
 
-    def after_registration(self, actor: ActorId, then: Callable[[], None]) -> None:
-        """Call when an actor that is being registered, if so, has been."""
+    def after_registration(self, actor: ActorId, callback: Callable[[], None]) -> None:
+        """Call `callback` after the actor's pending registration, or at once if there is none."""
         waiting = self._registering.get(actor)
         if waiting is None:
-            then()
+            callback()
         else:
-            waiting.append(then)
+            waiting.append(callback)
 
-    def find_actor(self, name: str, namespace: str, hold: Hold, done: Done) -> None:
-        """Find a living actor; `done` gets [actor, details], and who asks holds it, or None."""
-        if self._own.find_own(name, namespace, hold, done, again=self.find_actor):
+    def find_actor(self, name: str, namespace: str, add_ref: Hold, done: Done) -> None:
+        """Look up a living actor and add a reference. `done` receives [actor, details] or None."""
+        if self._own.find_own(name, namespace, add_ref, done, again=self.find_actor):
             return
 
-        def took_holder(holder: Any, error: Exception | None) -> None:
+        def on_holder(holder: Any, error: Exception | None) -> None:
             if error is not None or holder is None:
                 done(None, error)
             elif self._home(holder) == self._node:
-                # It is being registered, or has ended and the GCS is about to hear of it.
-                self.after_registration(holder, registered)
+                # The actor is being registered, or has died and the GCS does not know yet.
+                self.after_registration(holder, on_registered)
             else:
-                self._ask("ACTOR_LOOKUP", holder, done=took_record)
+                self._ask("ACTOR_LOOKUP", holder, done=on_record)
 
-        def registered() -> None:
-            if not self._own.find_own(name, namespace, hold, done, again=self.find_actor):
+        def on_registered() -> None:
+            if not self._own.find_own(name, namespace, add_ref, done, again=self.find_actor):
                 done(None, None)
 
-        def took_record(packed: Any, error: Exception | None) -> None:
+        def on_record(packed: Any, error: Exception | None) -> None:
             record = None if error is not None or packed is None else ActorRecord.unpack(packed)
             if record is None or record.state == "dead":
                 done(None, error)
@@ -312,64 +318,67 @@ class GcsTables:
             if self._is_out_of_reach(self._membership.home_of(record.actor_id)):
                 done(None, errors.ClusterError(_OF_ANOTHER_DRIVER.format(name=name)))
                 return
-            found = [record.actor_id, dict(record.options)]
+            result = [record.actor_id, dict(record.options)]
 
-            def asked(lives: int, why: Exception | None) -> None:
-                done(found if lives else None, why)
+            def on_state(incarnations: int, reason: Exception | None) -> None:
+                done(result if incarnations else None, reason)
 
-            self._ask_home(record.actor_id, asked, hold)
+            self._ask_home(record.actor_id, on_state, add_ref)
 
-        self._ask("NAME_LOOKUP", namespace, name, done=took_holder)
+        self._ask("NAME_LOOKUP", namespace, name, done=on_holder)
 
-    def _ask_home(self, actor: ActorId, then: Settled, hold: Hold = lambda _actor: None) -> None:
-        """Have an actor's home say whether it lives, as soon as that one is linked.
+    def _ask_home(
+        self, actor: ActorId, callback: Settled, add_ref: Hold = lambda _actor: None
+    ) -> None:
+        """Ask an actor's owner node whether the actor is alive, as soon as that node is linked.
 
-        hold: called before it is asked: who lives then lives on.
+        Args:
+            add_ref: called before the query, so that an actor that is reported alive stays alive.
         """
 
-        def reached(error: Exception | None) -> None:
+        def on_reachable(error: Exception | None) -> None:
             if error is not None:
-                then(0, error)
+                callback(0, error)
                 return
-            hold(actor)
+            add_ref(actor)
             if self._home(actor) == self._node:
                 now = self._loop.now
-                self.after_registration(actor, lambda: self._when_settled(actor, now, then))
+                self.after_registration(actor, lambda: self._when_settled(actor, now, callback))
             else:
-                self._ask_elsewhere(actor, then)
+                self._ask_elsewhere(actor, callback)
 
-        self._awaited.append(_Awaited(actor, reached, self._loop.now + _HOME_TIMEOUT_S))
+        self._awaited.append(_Awaited(actor, on_reachable, self._loop.now + _HOME_TIMEOUT_S))
         self.tick(self._loop.now)
 
-    def _is_out_of_reach(self, home: NodeId) -> bool:
-        """Whether both ends are drivers elsewhere, which have no link to each other."""
-        row = self._membership.living.get(home)
+    def _is_out_of_reach(self, owner_node: NodeId) -> bool:
+        """Return whether both nodes belong to remote drivers, which have no link to each other."""
+        row = self._membership.living.get(owner_node)
         return row is not None and Role.NODE not in (row.role, self._role)
 
     def actor_names(self, namespace: str | None, done: Done) -> None:
-        """Find all names; `done` gets [namespace, name] of each."""
-        found: list[list[str]] = []
+        """List the named actors. `done` receives [namespace, name] for each."""
+        names: list[list[str]] = []
 
-        def ask(after: bytes) -> None:
-            self._ask("NAME_LIST", namespace, PAGE_LEN_MAX, after, done=took)
+        def request_page(after: bytes) -> None:
+            self._ask("NAME_LIST", namespace, PAGE_LEN_MAX, after, done=on_page)
 
-        def took(page: Any, error: Exception | None) -> None:
+        def on_page(page: Any, error: Exception | None) -> None:
             if error is not None:
                 done(None, error)
                 return
             rows, cursor = page
-            found.extend([space, name] for space, name, _actor in rows)
+            names.extend([space, name] for space, name, _actor in rows)
             if cursor is None:
-                done(found, None)
+                done(names, None)
             else:
-                ask(cursor)
+                request_page(cursor)
 
-        ask(b"")
+        request_page(b"")
 
     # -- key-value -------------------------------------------------------------------------------
 
     def kv(self, op: str, arguments: list[Any], done: Done) -> None:
-        """Serve one KV request; `done` gets its answer."""
+        """Run one key-value request. `done` receives its result."""
         if op == "keys":
             namespace, prefix = arguments
             self._kv_keys(namespace, prefix, done)
@@ -379,62 +388,62 @@ class GcsTables:
             done(None, errors.RemoteProtocolError(f"unknown KV operation {op!r}"))
             return
 
-        def took(result: Any, error: Exception | None) -> None:
+        def on_reply(result: Any, error: Exception | None) -> None:
             if isinstance(error, errors.LocalProtocolError):
                 error = errors.GcsError(f"kv.{op}() is refused: {error}")
             done(result, error)
 
-        self._ask(name, *arguments, done=took)
+        self._ask(name, *arguments, done=on_reply)
 
     def _kv_keys(self, namespace: str, prefix: bytes, done: Done) -> None:
-        found: list[bytes] = []
+        all_keys: list[bytes] = []
 
-        def ask(after: bytes) -> None:
-            self._ask("KV_KEYS", namespace, prefix, PAGE_LEN_MAX, after, done=took)
+        def request_page(after: bytes) -> None:
+            self._ask("KV_KEYS", namespace, prefix, PAGE_LEN_MAX, after, done=on_page)
 
-        def took(page: Any, error: Exception | None) -> None:
+        def on_page(page: Any, error: Exception | None) -> None:
             if error is not None:
                 done(None, error)
                 return
             keys, cursor = page
-            found.extend(keys)
+            all_keys.extend(keys)
             if cursor is None:
-                done(found, None)
+                done(all_keys, None)
             else:
-                ask(cursor)
+                request_page(cursor)
 
-        ask(b"")
+        request_page(b"")
 
     # -- code and jobs ---------------------------------------------------------------------------
 
     def put_function(self, function: bytes, code: bytes) -> None:
-        """Keep code where it is found when this node does not answer."""
+        """Store code in the GCS, as a fallback for when this node does not respond."""
         try:
             self._session.put_function(code, self._told, timeout_s=float("inf"))
         except errors.ZrayError as error:
             self._told(None, error)
 
     def get_function(self, function: bytes, job: str, done: Done) -> None:
-        """Find code and where its job imports from; `done` gets [code, details], each or None."""
+        """Look up code and the job's details. `done` receives [code, details]; each may be None."""
         details: list[Any] = [None]
 
-        def took_details(row: Any, error: Exception | None) -> None:
+        def on_details(row: Any, error: Exception | None) -> None:
             if error is not None:
                 done(None, error)
                 return
             details[0] = None if row is None else unpackb(row[0])
             try:
-                self._session.get_function(function, took_code)
+                self._session.get_function(function, on_code)
             except errors.GcsUnavailableError as full:
                 done(None, full)
 
-        def took_code(code: Any, error: Exception | None) -> None:
+        def on_code(code: Any, error: Exception | None) -> None:
             done(None if error is not None else [code, details[0]], error)
 
-        self._ask("GET", "cluster", job_place(bytes.fromhex(job)), done=took_details)
+        self._ask("GET", "cluster", job_place(bytes.fromhex(job)), done=on_details)
 
     def job_started(self, driver: ProcessId, pid: int, entrypoint: str, now: float) -> None:
-        """Tell the GCS of a driver, and where its job imports from."""
+        """Register a job and its details with the GCS."""
         details = self._processes.jobs[driver.hex()]
         record = {
             "job_id": driver,
@@ -445,27 +454,27 @@ class GcsTables:
             "started_at": now,
         }
         self._tell("JOB_START", record)
-        if self._role is not Role.GATEWAY:  # Whose code no worker ever runs.
+        if self._role is not Role.GATEWAY:  # No worker ever runs a gateway's code.
             self.keep_job(driver, details)
 
     def job_ended(self, driver: ProcessId, state: str, now: float) -> None:
-        """Tell the GCS that a driver has gone."""
+        """Record the end of a job in the GCS."""
         self._tell("JOB_FINISH", driver, state, now, "")
         if self._role is not Role.GATEWAY:
             self.forget_job(driver)
 
     def keep_job(self, driver: ProcessId, details: dict[str, Any]) -> None:
-        """Have the GCS know where a job imports from."""
+        """Store the details that a job's workers need, such as its import paths."""
         self._tell("TRANSACT", [], [["put", "cluster", job_place(driver), packb(details)]], [])
 
     def forget_job(self, driver: ProcessId) -> None:
-        """No worker of a job begins any more."""
+        """Delete a job's details, because no further worker will start for it."""
         self._tell("TRANSACT", [], [["delete", "cluster", job_place(driver)]], [])
 
-    # -- as time goes ----------------------------------------------------------------------------
+    # -- joining and timers ----------------------------------------------------------------------
 
     def joined(self, now: float) -> None:
-        """The GCS has taken this node in: tell it all that is true here and it may not know."""
+        """Send the jobs and named actors to the GCS after this node has joined or rejoined."""
         for driver, process in self._processes.drivers.items():
             entrypoint = str(process.details.get("entrypoint", ""))
             self.job_started(driver, process.pid, entrypoint, now)
@@ -481,42 +490,49 @@ class GcsTables:
         if error is not None:
             self._told(None, error)
         elif holder is not None:
-            print(f"a name of an actor here is that of {holder.hex()} in the cluster", flush=True)
+            print(
+                (
+                    f"the name of an actor on this node belongs to actor {holder.hex()} in the"
+                    " cluster"
+                ),
+                flush=True,
+            )
 
     def tick(self, now: float) -> None:
-        """Answer with actors whose homes are linked by now, or gone; ask again for names."""
-        refused, self._refused = self._refused, []
-        for at, register in refused:
-            if now >= at:
+        """Retry registrations, and resume the requests whose owner nodes are now linked or dead."""
+        retries, self._refused = self._refused, []
+        for retry_at, register in retries:
+            if now >= retry_at:
                 register()
             else:
-                self._refused.append((at, register))
+                self._refused.append((retry_at, register))
         if not self._awaited:
             return
-        awaited, self._awaited = self._awaited, []
-        for each in awaited:
-            # Where nobody has its books it is asked for, too: nobody answers, and it lives no more.
-            if self._home(each.actor) is not None:
-                each.then(None)
-            elif now < each.until:
-                self._awaited.append(each)
+        queries, self._awaited = self._awaited, []
+        for query in queries:
+            # If no node manages the actor, the query proceeds too and reports it as dead.
+            if self._home(query.actor) is not None:
+                query.then(None)
+            elif now < query.until:
+                self._awaited.append(query)
             else:
-                home = self._membership.home_of(each.actor)
-                each.then(errors.ClusterError(_unreachable(home)))
+                owner_node = self._membership.home_of(query.actor)
+                query.then(errors.ClusterError(_unreachable(owner_node)))
 
 
-def _unreachable(home: NodeId) -> str:
+def _unreachable(owner_node: NodeId) -> str:
     return (
-        f"node {home.hex()}, where the actor lives, is alive and was not reached within"
+        f"node {owner_node.hex()}, where the actor lives, is alive and was not reached within"
         f" {_HOME_TIMEOUT_S} s; look at the network between the nodes, then try again"
     )
 
 
 _OF_ANOTHER_DRIVER = (
-    "actor {name!r} was made by another driver elsewhere, and such drivers do not reach each other:"
-    ' make it with lifetime="detached", or from a task, and it belongs to a node of the cluster'
+    "actor {name!r} was made by another remote driver, and remote drivers do not reach"
+    ' each other: make it with lifetime="detached", or from a task, so that it belongs to'
+    " a node of the cluster"
 )
 
 
 def _ignore(_result: Any, _error: Exception | None) -> None:
-    """Nothing depends on whether there was something to undo."""
+    """Ignore the reply to a compensating command."""

@@ -1,37 +1,33 @@
-"""How long the head waits for a GCS process that says nothing, while another one is ready.
+"""Decides when a silent GCS process is killed and replaced by the spare.
 
-What    Silence hears whenever the GCS has said anything, which it does four times a second, and
-        says when it is to be replaced: early enough that no lease ends, and later each time, so
-        that one that is slow for a reason (a large commit, a busy machine) gets to its end.
-Never   reads a clock, or takes its own node's standing still for the silence of another.
+A healthy process sends something four times a second. The timeout is short enough that no lease
+expires. It doubles with each replacement, so that a process that is slow for a reason (a large
+commit, a busy machine) can finish. A stall of the node itself does not count as silence.
 """
 
 from __future__ import annotations
 
 STOPPED = ("T", "t")
-"""States of a process that a signal or a debugger has stopped, in the letters of /proc."""
+"""The /proc states of a process that a signal or a debugger has stopped."""
 
 WORKING = ("R", "D")
-"""It runs, or waits for a disk: whoever took its place would have to do the same."""
+"""The states of a process that runs or waits for the disk, which a replacement would have to do
+too."""
 
 STOPPED_S = 0.5
-"""Of a process that a signal or a debugger has stopped: it does not go on by itself."""
+"""The timeout for a stopped process, which will not continue by itself."""
 
 SILENT_S = 1.2
 SILENT_S_MAX = 5.0
 WORKING_S = 6.0
 _DEAF_S = 0.4
-"""Between two looks; after a longer pause it is we who have not listened."""
+"""A longer gap between two checks means that this node has stalled."""
 
 _STEADY_S = 30.0
 
 
 class Silence:
-    """See the module's docstring.
-
-    Args:
-        now: monotonic time in seconds, as in every method.
-    """
+    """The silence timer of the GCS process. `now` is monotonic time in seconds."""
 
     def __init__(self, now: float) -> None:
         self._heard_at = self._looked_at = now
@@ -39,13 +35,14 @@ class Silence:
         self._patience_s = SILENT_S
 
     def heard(self, now: float) -> None:
-        """It has said something, or has just begun to serve."""
+        """Record that the process has sent something or has just started to serve."""
         self._heard_at = max(self._heard_at, now)
 
     def lasts(self, now: float) -> float:
-        """Return for how long it has been silent while we listened; called several times a second.
+        """Return how long the process has been silent. Call this several times a second.
 
-        A call that comes late counts for nothing: what was said meanwhile is about to be read.
+        The gap before a late call does not count, because the messages of that time are still
+        unread.
         """
         pause_s = now - self._looked_at
         self._looked_at = now
@@ -56,12 +53,12 @@ class Silence:
         return now - self._heard_at
 
     def is_over_long(self, silent_s: float, state: str) -> bool:
-        """Return whether such a silence of a process in this state is a reason to replace it."""
+        """Return whether this much silence justifies replacing a process in this state."""
         if state in STOPPED:
             return silent_s >= STOPPED_S
         return silent_s >= (WORKING_S if state in WORKING else self._patience_s)
 
     def replaced(self, now: float) -> None:
-        """It was: the next one gets more time, unless this one had served for long."""
+        """Record a replacement, and double the timeout until a process has run steadily."""
         self._replaced_at = self._heard_at = now
         self._patience_s = min(2 * self._patience_s, SILENT_S_MAX)

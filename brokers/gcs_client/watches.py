@@ -1,10 +1,9 @@
-"""Ranges of the tables that a session watches: read once, then followed change by change.
+"""The client side of watches: reads each key range once, and then follows its changes.
 
-What    A range is read page by page, then watched from the revision of its first page on. A message
-        that begins after what is known shows a gap, and the watch is set again at its place; where
-        the GCS no longer keeps those changes, the range is read anew. Where the last message was
-        lost, the session sees it by positions().
-Never   hands a change out twice or in another order than the GCS's.
+A range is read page by page, and then watched from the revision of its first page. A message that
+starts after the known position reveals a gap, and the watch is renewed at that position. If the GCS
+has compacted those changes, the range is read again. The session detects the loss of the last
+message with positions(). Each change is delivered once, in the GCS's order.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ from ..gcs.watches import WATCHES_MAX
 from ..storage.store import Change
 
 RANGES_MAX = WATCHES_MAX - 1
-"""Ranges of one session; the loads are one more watch."""
+"""The limit on one session's ranges. The load table takes one more watch."""
 
 
 @dataclass(frozen=True, slots=True)
 class RangeUpdate:
-    """What a watch tells: with `reset` the whole range as it is, else what has changed in it.
+    """An update from a watch: the whole range if `reset` is set, else its changes.
 
-    `revision` is that of the GCS up to which the watcher now knows all.
+    The watcher is now up to date with the GCS as of `revision`.
     """
 
     reset: bool
@@ -45,125 +44,127 @@ class _Range:
     prefix: bytes
     on_range: OnRange
     position: int | None = None
-    """Everything up to this revision was told; None while the range is being read."""
+    """The revision up to which all changes were delivered, or None while the range is being read.
+    """
     reading: int = 0
-    """Counts readings, so that pages of one that was given up are known."""
+    """Counts the reads of the range, so that pages of an abandoned read can be ignored."""
     first_revision: int | None = None
     rows: list[Change] = field(default_factory=list)
     newest: dict[bytes, int] = field(default_factory=dict)
-    """Revisions that the pages have shown beyond the first page's."""
+    """The keys that later pages showed with a revision beyond the first page's, and that revision.
+    """
     has_failed: bool = False
-    """The GCS could not read it; it is asked again with the next tick."""
+    """Whether the GCS failed to read the range. The next tick retries."""
     awaited: list[Callable[[], None]] = field(default_factory=list)
-    """Called when the reading that is under way has ended."""
+    """The callbacks that wait for the current read to finish."""
 
 
 class WatchedRanges:
     """All ranges that one session watches.
 
     Args:
-        ask: asks a read in the session's order.
-        send_soft: sends a command that is not numbered.
+        request: sends a sequenced read.
+        send_soft: sends a command without a sequence number.
     """
 
-    def __init__(self, ask: Ask, send_soft: Callable[[Command], None]) -> None:
-        self._ask = ask
+    def __init__(self, request: Ask, send_soft: Callable[[Command], None]) -> None:
+        self._ask = request
         self._send_soft = send_soft
         self._ranges: dict[tuple[str, bytes], _Range] = {}
 
     def add(self, table: str, prefix: bytes, on_range: OnRange) -> None:
-        """Follow a range; a second call for the same one starts it anew."""
-        found = _Range(table, prefix, on_range)
-        before = self._ranges.get((table, prefix))
-        if before is not None:
-            found.reading = before.reading
-        self._ranges[table, prefix] = found
-        self._read(found)
+        """Start watching a range, or restart its watch."""
+        watched = _Range(table, prefix, on_range)
+        previous = self._ranges.get((table, prefix))
+        if previous is not None:
+            watched.reading = previous.reading
+        self._ranges[table, prefix] = watched
+        self._read(watched)
 
     def remove(self, table: str, prefix: bytes) -> None:
-        """Stop following a range."""
+        """Stop watching a range."""
         self._ranges.pop((table, prefix), None)
 
     def positions(self) -> dict[tuple[str, bytes], int]:
-        """Return the watches that the GCS should know of, each with the revision it has come to."""
+        """Return the position of each watch that the GCS should know."""
         return {
-            place: found.position
-            for place, found in self._ranges.items()
-            if found.position is not None
+            range_key: watched.position
+            for range_key, watched in self._ranges.items()
+            if watched.position is not None
         }
 
     @property
     def is_full(self) -> bool:
-        """Whether one more range would be more than the GCS keeps watches for."""
+        """Whether another range would exceed the GCS's limit on watches."""
         return len(self._ranges) >= RANGES_MAX
 
     def tick(self) -> None:
-        """Ask again for what the GCS could not read."""
-        for found in self._ranges.values():
-            if found.has_failed:
-                self._read(found)
+        """Retry the failed reads."""
+        for watched in self._ranges.values():
+            if watched.has_failed:
+                self._read(watched)
 
     def again(self) -> None:
-        """Set every watch at its place again: the GCS may not know of it."""
-        for found in self._ranges.values():
-            if found.position is not None:
-                self._watch(found, found.position)
+        """Renew every watch at its position, because the GCS may not know it."""
+        for watched in self._ranges.values():
+            if watched.position is not None:
+                self._watch(watched, watched.position)
 
     def read_again(self) -> None:
-        """Read everything anew: the session's reads, and maybe the GCS's files, are lost."""
-        for found in self._ranges.values():
-            self._read(found)
+        """Read every range again after the loss of the session, and perhaps of the GCS's files."""
+        for watched in self._ranges.values():
+            self._read(watched)
 
     def read_now(self, table: str, prefix: bytes, done: Callable[[], None]) -> None:
-        """Read a range anew, whatever is known of it, and call `done` behind `on_range`."""
-        found = self._ranges[table, prefix]
-        found.awaited.append(done)
-        self._read(found)
+        """Read a range again, and call `done` after `on_range`."""
+        watched = self._ranges[table, prefix]
+        watched.awaited.append(done)
+        self._read(watched)
 
-    def _watch(self, found: _Range, position: int) -> None:
-        self._send_soft(Command("WATCH", (found.table, found.prefix, position + 1)))
+    def _watch(self, watched: _Range, position: int) -> None:
+        self._send_soft(Command("WATCH", (watched.table, watched.prefix, position + 1)))
 
     # ----------------------------------------------------------------------------------- reading
 
-    def _read(self, found: _Range) -> None:
-        found.position = found.first_revision = None
-        found.reading += 1
-        found.has_failed = False
-        found.rows = []
-        found.newest = {}
-        self._ask_page(found, b"")
+    def _read(self, watched: _Range) -> None:
+        watched.position = watched.first_revision = None
+        watched.reading += 1
+        watched.has_failed = False
+        watched.rows = []
+        watched.newest = {}
+        self._ask_page(watched, b"")
 
-    def _ask_page(self, found: _Range, after: bytes) -> None:
-        reading = found.reading
+    def _ask_page(self, watched: _Range, after: bytes) -> None:
+        generation = watched.reading
 
-        def took(result: Any, error: GcsError | None) -> None:
-            is_current = self._ranges.get((found.table, found.prefix)) is found
-            # A session that was lost has begun another reading already.
-            if not is_current or reading != found.reading:
+        def on_page(result: Any, error: GcsError | None) -> None:
+            is_current = self._ranges.get((watched.table, watched.prefix)) is watched
+            # If the session was lost, a new read has already begun.
+            if not is_current or generation != watched.reading:
                 return
             if error is not None:
-                found.has_failed = True
+                watched.has_failed = True
             else:
-                self._take_page(found, *result)
+                self._take_page(watched, *result)
 
-        self._ask(Command("RANGE", (found.table, found.prefix, PAGE_LEN_MAX, after)), took)
+        self._ask(Command("RANGE", (watched.table, watched.prefix, PAGE_LEN_MAX, after)), on_page)
 
-    def _take_page(self, found: _Range, revision: int, rows: list[Any], more: bool) -> None:
-        if found.first_revision is None:
-            found.first_revision = revision
+    def _take_page(self, watched: _Range, revision: int, rows: list[Any], more: bool) -> None:
+        if watched.first_revision is None:
+            watched.first_revision = revision
         for key, value, created, modified in rows:
-            found.rows.append(Change(modified, found.table, key, value, created))
-            if modified > found.first_revision:
-                found.newest[key] = modified
+            watched.rows.append(Change(modified, watched.table, key, value, created))
+            if modified > watched.first_revision:
+                watched.newest[key] = modified
         if more:
-            self._ask_page(found, rows[-1][0])
+            self._ask_page(watched, rows[-1][0])
             return
-        changes, found.rows = tuple(found.rows), []
-        found.position = found.first_revision
-        self._watch(found, found.position)
-        found.on_range(RangeUpdate(True, changes, found.position))
-        awaited, found.awaited = found.awaited, []
-        for done in awaited:
+        changes, watched.rows = tuple(watched.rows), []
+        watched.position = watched.first_revision
+        self._watch(watched, watched.position)
+        watched.on_range(RangeUpdate(True, changes, watched.position))
+        waiters, watched.awaited = watched.awaited, []
+        for done in waiters:
             done()
 
     # ---------------------------------------------------------------------------------- following
@@ -171,24 +172,24 @@ class WatchedRanges:
     def events(
         self, table: str, prefix: bytes, after: int, upto: int, rows: list[list[Any]]
     ) -> None:
-        """Take a message of changes."""
-        found = self._ranges.get((table, prefix))
-        if found is None or found.position is None or upto < found.position:
+        """Handle a message of changes."""
+        watched = self._ranges.get((table, prefix))
+        if watched is None or watched.position is None or upto < watched.position:
             return
-        if after > found.position:
-            self._watch(found, found.position)
+        if after > watched.position:
+            self._watch(watched, watched.position)
             return
-        position, found.position = found.position, upto
+        position, watched.position = watched.position, upto
         changes = tuple(
             Change(revision, table, key, value, created)
             for revision, key, value, created in rows
-            if revision > max(position, found.newest.get(key, 0))
+            if revision > max(position, watched.newest.get(key, 0))
         )
         if changes:
-            found.on_range(RangeUpdate(False, changes, upto))
+            watched.on_range(RangeUpdate(False, changes, upto))
 
     def compacted(self, table: str, prefix: bytes) -> None:
-        """Read a range anew: the GCS no longer keeps the changes after its position."""
-        found = self._ranges.get((table, prefix))
-        if found is not None and found.position is not None:
-            self._read(found)
+        """Read a range again, because the GCS has compacted the changes after its position."""
+        watched = self._ranges.get((table, prefix))
+        if watched is not None and watched.position is not None:
+            self._read(watched)

@@ -1,14 +1,12 @@
-"""What this node writes down: the events of its tasks, and the lineage of its objects.
+"""A node's local tables, and the lineage that lineage reconstruction needs to recover objects.
 
-What    Lineage is an append-only ledger for each job, events are a ring; other nodes keep copies
-        of the lineage.
-Never   holds up a task: what is written gathers, and leaves in batches.
+Each job has an append-only lineage log, which is replicated to other nodes. Writes are queued and
+flushed in batches, so they never delay a task.
 
 Files (P = pure state machine, S = does I/O):
-
-    local_tables.py     S  the tables of this node as it uses them: writes gathered, batches packed
-    job_logs.py         S  a ledger for each job: what it has submitted
-    replication.py      P  which nodes keep copies of this node's lineage, and what they lack
-    replicas.py         S  the copies, sent and kept
-    inherited_index.py  S  the copy of a dead node, read by who makes lost objects again
+    local_tables.py     S  the node's own tables, lineage and events, with batched writes
+    job_logs.py         S  one lineage log per job, and the format of its records
+    replication.py      P  chooses the nodes that replicate the lineage, and tracks their progress
+    replicas.py         S  sends this node's lineage, and stores the replicas of other nodes'
+    inherited_index.py  S  an index into a dead node's lineage, for its successor
 """

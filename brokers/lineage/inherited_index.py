@@ -1,8 +1,7 @@
-"""The lineage of a dead node, for who has its books now: what a task was, found by its number.
+"""An index into the replica of a dead node's lineage, with which its successor finds tasks.
 
-What    SealedLineage reads a copy once, a piece at a time, and notes where each batch is.
-Never   runs anything; keeps arguments in memory: a record is read when it is asked for.
-Spec    docs/explanation/cluster.md, "When a node dies".
+The index is built in small steps and holds only positions. A record is read when it is needed, so
+task arguments do not stay in memory.
 """
 
 from __future__ import annotations
@@ -18,36 +17,33 @@ from ..storage.lineage_log import unpack_blob
 
 
 class _Copy(Protocol):
-    """What this uses of the ledger that a copy is."""
+    """The part of LineageLog that the index reads."""
 
     def blobs_behind(self, position: int) -> list[tuple[int, bytes]]: ...
     def read_blobs(self, position: int) -> list[tuple[int, bytes]]: ...
 
 
 class SealedLineage:
-    """What one job had submitted at a node that is dead.
+    """The index of the tasks and values that one job recorded on a dead node."""
 
-    Args:
-        copy: its ledger.
-    """
-
-    def __init__(self, copy: _Copy) -> None:
-        self._copy = copy
+    def __init__(self, replica: _Copy) -> None:
+        self._copy = replica
         self.classes: dict[tuple[ProcessId, int], list[Any]] = {}
-        """What clients called by a number: their functions with the options."""
+        """The spec of each task class, by (client, class number)."""
         self._batches: dict[ProcessId, list[tuple[int, int, int]]] = {}
-        """By client, in order: the number of the first task, how many there are, and where."""
+        """By client, sorted: the first task number, the task count and the position of each batch.
+        """
         self._values: dict[ObjectId, int] = {}
-        """Small values that others had references to, by object: where they are."""
+        """The position of each small value whose reference was shared."""
         self._blobs: deque[tuple[int, bytes]] = deque()
         self._next = 0
         self._near: dict[int, bytes] = {}
-        """Records that were read together, by position: the next one is mostly among them."""
+        """The records of the last read, by position. The next record is usually among them."""
         self.is_read = False
-        """Whether find() knows all that is there."""
+        """Whether the whole replica has been indexed."""
 
     def read_on(self) -> None:
-        """Take in one more blob: some milliseconds at the most."""
+        """Index one more blob, which takes a few milliseconds at most."""
         if not self._blobs:
             self._blobs.extend(self._copy.blobs_behind(self._next))
         if not self._blobs:
@@ -72,30 +68,30 @@ class SealedLineage:
             self._values[client] = position
 
     def find(self, client: ProcessId, number: int) -> tuple[int, bytes] | None:
-        """Return the first task of a task's batch, and the record; None: it is not here."""
+        """Return the first task number and the record of a task's batch, or None."""
         batches = self._batches.get(client, [])
-        at = bisect_right(batches, (number, 1 << 62, 0)) - 1
-        if at < 0:
+        index = bisect_right(batches, (number, 1 << 62, 0)) - 1
+        if index < 0:
             return None
-        first, count, position = batches[at]
+        first, count, position = batches[index]
         record = self._record(position) if number < first + count else None
         return None if record is None else (first, record)
 
-    def value(self, identity: ObjectId) -> bytes | None:
-        """Return the outcome of an object, if it was small and its reference had left the node."""
-        position = self._values.get(identity)
+    def value(self, object_id: ObjectId) -> bytes | None:
+        """Return an object's outcome, if it was small and its reference had left the node."""
+        position = self._values.get(object_id)
         record = None if position is None else self._record(position)
         if record is None:
             return None
-        _kind, _identity, found = unpackb(record)
-        return bytes(found)
+        _kind, _object_id, outcome = unpackb(record)
+        return bytes(outcome)
 
     def _record(self, position: int) -> bytes | None:
         if position not in self._near:
             blobs = self._copy.read_blobs(position)
             self._near = {
-                begin + at: record
+                begin + offset: record
                 for begin, blob in blobs
-                for at, record in enumerate(unpack_blob(blob) or ())
+                for offset, record in enumerate(unpack_blob(blob) or ())
             }
         return self._near.get(position)

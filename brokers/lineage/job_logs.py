@@ -1,14 +1,13 @@
-"""The lineage of one node's jobs: a ledger each, with a cap each, gone with the job.
+"""The lineage logs of a node's jobs: one per job, each with its own size limit.
 
-What    Lineage opens a job's ledger with its first record and drops it with the job's end, so a
-        busy job cannot push out another one's lineage, and what nobody can ask for any more costs
-        nothing. Records are packed lists: ["class", client, number, spec] of a function as it is
-        called, before ["tasks", client, row, payload] of a batch as it was submitted, or
-        ["took", client, row, refs] of a long one on a node that is alone; and
-        ["origins", client, notes, dropped] of which refs were taken, and which run submitted what;
-        ["value", object, outcome] of a small object that others refer to.
-Never   looks into a record; removes lineage of a job that runs, but beyond its cap.
-Spec    docs/explanation/architecture.md, "The GCS and lineage".
+A log is opened with the job's first record and deleted when the job ends. A busy job therefore
+can't evict another job's lineage, and ended jobs cost nothing. Each record is a msgpack list:
+
+    ["class", client, number, spec]      a task class, before the first batch that uses it
+    ["tasks", client, row, payload]      a batch of tasks as it was submitted
+    ["took", client, row, refs]          only the refs of a large batch, on a standalone node
+    ["origins", client, notes, dropped]  the refs that calls took, and their parent tasks
+    ["value", object, outcome]           a small object whose reference was shared
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from ..storage.lineage_log import Ledger, unpack_blob
 
 @frozen
 class Written:
-    """What of a job's lineage is on disk: records [first, end)."""
+    """The range [first, end) of a job's records that is on disk."""
 
     job: str
     first: int
@@ -33,12 +32,12 @@ class Written:
 
 
 class Lineage:
-    """The ledgers of the jobs of one node.
+    """The lineage logs of one node's jobs.
 
     Args:
-        path: folder of the ledgers; what an earlier life has left there is removed, since its
-            tasks have ended with their drivers.
-        job_bytes_max: cap of each job; 0: nothing is kept.
+        path: the directory of the logs. Any earlier content is deleted, because its jobs have
+            ended.
+        job_bytes_max: the size limit per job; 0 disables lineage.
     """
 
     def __init__(self, path: str | Path, *, job_bytes_max: int) -> None:
@@ -46,45 +45,46 @@ class Lineage:
         self.job_bytes_max = job_bytes_max
         self._ledgers: dict[str, Ledger] = {}
         self._base = 0
-        """Where a new ledger begins: what was said of an ended one's numbers means no other."""
+        """The first position of a new log. Positions of ended logs are not reused, so that stale
+        ones match nothing."""
         self.records = 0
-        """Of all jobs, those that have ended among them."""
+        """The number of records of all jobs, including ended ones."""
         self.dropped_records = 0
-        """Of jobs that have ended: what their caps had cost."""
+        """The number of records that ended jobs lost to their size limits."""
         if self._path.exists():
             shutil.rmtree(self._path)
 
     def append(self, job: str, records: Sequence[bytes]) -> int:
-        """Queue records of a job (in hex); they are on disk after the next flush().
+        """Queue records of a job (in hex) for the next flush().
 
-        Returns the position of the first one, -1 where nothing is kept.
+        Return the position of the first one, or -1 if lineage is disabled.
 
         Raises:
-            GcsError: they cannot be kept: too large, or the disk is full and so is the queue.
+            GcsError: a record is too large, or both the disk and the queue are full.
         """
         if not self.job_bytes_max:
             return -1
-        ledger = self._ledgers.get(job)
-        if ledger is None:
-            ledger = Ledger(self._path / (job or "none"), max_bytes=self.job_bytes_max)
-            ledger.skip_to(self._base)
-            self._ledgers[job] = ledger
+        log = self._ledgers.get(job)
+        if log is None:
+            log = Ledger(self._path / (job or "none"), max_bytes=self.job_bytes_max)
+            log.skip_to(self._base)
+            self._ledgers[job] = log
         self.records += len(records)
-        return ledger.append(records)
+        return log.append(records)
 
     def flush(self) -> list[Written]:
-        """Write what is queued; returns what each job has on disk.
+        """Write the queued records, and return the range that each job has on disk.
 
         Raises:
-            GcsError: the disk is full or broken; what was queued stays queued. The ledgers of the
-                other jobs have been written.
+            GcsError: the disk is full or broken. The failed job's records stay queued, and the logs
+                of the other jobs were written.
         """
         written: list[Written] = []
         failure: GcsError | None = None
-        for job, ledger in self._ledgers.items():
+        for job, log in self._ledgers.items():
             try:
-                end = ledger.flush()
-                written.append(Written(job, ledger.first_position, end))
+                end = log.flush()
+                written.append(Written(job, log.first_position, end))
             except GcsError as error:
                 failure = error
         if failure is not None:
@@ -92,59 +92,59 @@ class Lineage:
         return written
 
     def read(self, job: str, position: int) -> list[tuple[int, bytes]]:
-        """Return some blobs of a job from a position on, as (position of the first record, blob).
+        """Return some of a job's blobs from a position on, as (first position, blob) pairs.
 
-        Empty where there is nothing (any more). The first one may begin behind the position: what
-        lay between was dropped.
+        The list is empty if there are none. The first blob starts after the position if the records
+        between were dropped.
         """
-        ledger = self._ledgers.get(job)
-        return [] if ledger is None else ledger.read_blobs(position)
+        log = self._ledgers.get(job)
+        return [] if log is None else log.read_blobs(position)
 
     def soon_cut(self) -> dict[str, int]:
-        """Return the jobs whose caps will cost records soon: those before the position."""
-        cuts = {job: ledger.cut_position for job, ledger in self._ledgers.items()}
+        """Return, by job near its size limit, the position below which records will be lost."""
+        cuts = {job: log.cut_position for job, log in self._ledgers.items()}
         return {job: position for job, position in cuts.items() if position}
 
     def records_from(self, job: str, position: int) -> dict[int, bytes]:
-        """Return some records of a job by their positions, from this one or just before it on."""
-        found: dict[int, bytes] = {}
+        """Return some of a job's records by position, starting at or just before this one."""
+        records: dict[int, bytes] = {}
         for first, blob in self.read(job, position):
-            found.update(enumerate(unpack_blob(blob) or (), start=first))
-        return found
+            records.update(enumerate(unpack_blob(blob) or (), start=first))
+        return records
 
     def ledgers(self) -> list[tuple[str, Ledger]]:
-        """Return the ledger of each job, for who reads it as a whole."""
+        """Return (job, log) for each job."""
         return list(self._ledgers.items())
 
     def record(self, job: str, position: int) -> bytes | None:
-        """Return one record of a job, None where it is not kept any more.
+        """Return one record of a job, or None if it is no longer stored.
 
         Raises:
             GcsError: the disk is full or broken.
         """
-        ledger = self._ledgers.get(job)
-        return None if ledger is None else ledger.read(position)
+        log = self._ledgers.get(job)
+        return None if log is None else log.read(position)
 
     def drop(self, job: str) -> None:
-        """A job has ended: nobody will ask for its results again."""
-        ledger = self._ledgers.pop(job, None)
-        if ledger is not None:
-            self.dropped_records += ledger.statistics().dropped_records
-            self._base = max(self._base, ledger.next_position)
-            ledger.discard()
+        """Delete the log of an ended job."""
+        log = self._ledgers.pop(job, None)
+        if log is not None:
+            self.dropped_records += log.statistics().dropped_records
+            self._base = max(self._base, log.next_position)
+            log.discard()
 
     def statistics(self) -> dict[str, int]:
         """Return counts over all jobs, for status and metrics."""
-        each = [ledger.statistics() for ledger in self._ledgers.values()]
+        per_log = [log.statistics() for log in self._ledgers.values()]
         return {
-            "ledgers": len(each),
+            "ledgers": len(per_log),
             "ledger_records": self.records,
-            "ledger_bytes": sum(one.stored_bytes for one in each),
+            "ledger_bytes": sum(counts.stored_bytes for counts in per_log),
             "ledger_dropped_records": self.dropped_records
-            + sum(one.dropped_records for one in each),
+            + sum(counts.dropped_records for counts in per_log),
         }
 
     def close(self) -> None:
-        """Give the ledgers up: their jobs end with this node."""
+        """Delete all logs, because their jobs end with this node."""
         for job in list(self._ledgers):
             self.drop(job)

@@ -1,10 +1,8 @@
-"""What a node remembers by itself: its tables, the lineage of its jobs, the event ring.
+"""A node's own records: its local tables, the lineage of its jobs, and its event ring.
 
-What    The rules of the GCS, applied to tables in this process. Gathers the states of actors of one
-        wake into one commit, packs lineage and events in batches. While the disk takes nothing all
-        goes on in memory, but for what users store: that is refused.
-Never   decides; never lets a task wait for the disk.
-Spec    docs/explanation/architecture.md, "The GCS and lineage".
+The tables use the GCS's command handlers inside the node's process. Changes of actors, lineage and
+events are written in batches, so no task waits for the disk. If the disk is full, the node
+continues in memory, except that it refuses writes to the key-value table.
 """
 
 from __future__ import annotations
@@ -49,7 +47,7 @@ STATES = {
     "ALIVE": "alive",
     "RESTARTING": "restarting",
 }
-"""What a record calls the states of a dispatcher's living actors."""
+"""Maps the actor manager's states of living actors to those of ActorRecord."""
 
 KV_COMMANDS = {
     "put": "KV_PUT",
@@ -57,10 +55,10 @@ KV_COMMANDS = {
     "delete": "KV_DELETE",
     "exists": "KV_EXISTS",
 }
-"""The GCS's commands for what a program asks of the key-value table, but for its keys."""
+"""The GCS command for each key-value operation except "keys"."""
 
 _LONG_ARGUMENTS_BYTES = 512
-"""Of a task: to write them to disk takes longer than to look for the refs in them."""
+"""From this size per task on, writing the arguments takes longer than extracting their refs."""
 _FAILURES_SHOWN = 20
 _DEAD_ACTORS_MAX = 10_000
 _ENDED_JOBS_MAX = 1_000
@@ -72,15 +70,15 @@ _STOPPED = "its node was stopped"
 
 
 class Catalog:
-    """Tables, lineage and events in one directory.
+    """The tables, the lineage and the events of one node, in one directory.
 
     Args:
-        path: directory of the GCS.
+        path: the directory.
         node: this node's id.
-        durable: bring all to disk every second (a node that outlives its drivers), or never.
-        resources: what the node offers, for its record.
-        lineage_bytes_max: of each job; 0: none is kept.
-        in_cluster: other nodes may have taken over the actors of this directory's last node.
+        durable: whether to sync to disk every second, for a node that outlives its drivers.
+        resources: the node's resources, for its start event.
+        lineage_bytes_max: the size limit per job; 0 disables lineage.
+        in_cluster: whether other nodes may have taken over the actors of the previous incarnation.
     """
 
     def __init__(
@@ -95,37 +93,39 @@ class Catalog:
     ) -> None:
         self.node = node
         self.durable = durable
-        # Nobody watches these tables: a history of their changes would be memory and nothing else.
+        # These tables have no watchers, so a history would only waste memory.
         on_disk = recovered(Path(path), lambda: LmdbStore(path, history_len_max=0))
         self.store = WriteBehind(on_disk)
         self.lineage = Lineage(path + "/ledger", job_bytes_max=lineage_bytes_max)
         self.last_tasks: dict[bytes, int] = {}
-        """By client, the last one that it has submitted."""
+        """The last task number that each client has submitted."""
         self.lineage_written: list[Written] = []
-        """What of each job's lineage was on disk after the last flush()."""
+        """The range of each job's lineage that was on disk after the last flush."""
         ring = path + "/events"
         self.events = recovered(
             Path(ring), lambda: EventRing(ring, len_max=EVENTS_MAX), salvage=False
         )
         self._actors: dict[bytes, ActorRecord] = {}
-        """Records of living actors, as last written."""
+        """The last written record of each living actor."""
         self._unwritten: dict[bytes, dict[str, Any]] = {}
         self._dead: dict[bytes, ActorRecord] = {}
         self._unkept: dict[bytes, GcsUnavailableError] = {}
-        """Functions that neither the disk nor memory had room for."""
+        """The functions that could be stored neither on disk nor in memory."""
         self._urgent = False
         self._buried: deque[bytes] = deque()
-        """The dead of the table, the longest dead first, so that nobody has to look for them there.
-        Their ids lie packed by the thousand: one by one they would keep all the memory from being
-        given back that was taken with them."""
+        """The ids of the table's dead actors, the oldest first, which saves a scan for pruning.
+
+        They are packed by the thousand: individual ids would fragment the heap, and keep the memory
+        that was allocated with them from being returned.
+        """
         self._buried_len = 0
         self.write_failures = 0
-        """How often lineage or events could not be written."""
+        """The number of failed writes of lineage or events."""
         self.sums, self.failures = Functions(), Failures()
         self.metrics = Metrics()
         self._new_code_rows = 0
         self.events_unsent = 0
-        """Tasks and calls that workers have run and kept no event of."""
+        """The number of tasks and calls whose events the workers dropped."""
         if in_cluster:
             self._forget_actors()
         self._end_leftovers()
@@ -146,7 +146,7 @@ class Catalog:
             write(self.store, [Delete("actors", actor) for actor, _entry in records])
 
     def _end_leftovers(self) -> None:
-        """Actors and jobs of an earlier life of this directory are not running any more."""
+        """Mark the actors and jobs of this directory's previous incarnation as ended."""
         dead: list[tuple[int, bytes]] = []
         living: list[bytes] = []
         for actor, entry in self.store.scan("actors").entries:
@@ -154,31 +154,31 @@ class Catalog:
                 dead.append((entry.modify_revision, actor))
             else:
                 living.append(actor)
-        ends: list[tuple[str, tuple[Any, ...]]] = [
+        commands: list[tuple[str, tuple[Any, ...]]] = [
             ("ACTOR_UPDATE", (actor, {"state": "dead", "death_cause": _STOPPED}))
             for actor in living
         ]
-        ends += [
+        commands += [
             ("JOB_FINISH", (job.job_id, "failed", time.time(), _STOPPED))
             for job in self.jobs()
             if job.state == "running"
         ]
-        if ends:
-            run(self.store, ends)
-        # Tables that were damaged may have lost an actor, and not its name.
+        if commands:
+            run(self.store, commands)
+        # Salvaged tables may have lost an actor but not its name.
         names = self.store.scan("names").entries
         if names:
-            write(self.store, [Delete("names", place) for place, _entry in names])
+            write(self.store, [Delete("names", key) for key, _entry in names])
         self._bury([actor for _revision, actor in sorted(dead)] + living)
 
     def _do(self, name: str, *fields: Any) -> Any:
-        """Do a command of the GCS to the tables of this node."""
+        """Run one GCS command on the local tables."""
         return run(self.store, ((name, fields),))[0]
 
     # -- jobs ------------------------------------------------------------------------------------
 
     def job_started(self, driver: bytes, pid: int, details: dict[str, Any], now: float) -> None:
-        """A driver has connected."""
+        """Record that a driver has connected."""
         entrypoint = str(details.get("entrypoint", ""))
         record = {
             "job_id": driver,
@@ -192,7 +192,7 @@ class Catalog:
         self.events.record("job_started", now, driver.hex(), pid, entrypoint)
 
     def job_ended(self, driver: bytes, state: str, now: float) -> None:
-        """A driver has gone."""
+        """Record the end of a job, and prune the oldest ended jobs."""
         self._do("JOB_FINISH", driver, state, now, "")
         self._ended_jobs.append(driver)
         excess = len(self._ended_jobs) - _ENDED_JOBS_MAX
@@ -209,7 +209,7 @@ class Catalog:
     def actor_created(
         self, actor: bytes, class_id: bytes, job: str, details: ActorSpec
     ) -> bytes | None:
-        """Record an actor of a job (in hex); returns who has its name already, else None."""
+        """Record an actor of a job (in hex). Return the holder of its name if that is taken."""
         record: dict[str, Any] = {
             "actor_id": actor,
             "class_id": class_id,
@@ -232,7 +232,7 @@ class Catalog:
     def actor_changed(
         self, actor: bytes, state: str, worker: bytes, incarnation: int, restarts_left: int
     ) -> None:
-        """An actor's state is to be recorded, at once where others may look it up by name."""
+        """Queue an actor's new state. A named actor's state is written by the next commit()."""
         if actor not in self._actors:
             return
         self._unwritten.setdefault(actor, {}).update(
@@ -244,7 +244,7 @@ class Catalog:
         self._urgent = self._urgent or bool(self._actors[actor].name)
 
     def actor_died(self, actor: bytes) -> None:
-        """An actor has ended: its name is free."""
+        """Record an actor's death and free its name."""
         record = self._actors.pop(actor, None)
         if record is None:
             return
@@ -256,16 +256,16 @@ class Catalog:
             self._dead[actor] = replace(record, state="dead")
 
     def commit(self) -> None:
-        """At the end of a wake: write what others may look up by name.
+        """Write the changes of named actors, at the end of an event loop iteration.
 
-        Nameless actors die with their driver, and nobody finds them through the tables: writing
-        each of their states as it changes would be most of the cost of making one.
+        Unnamed actors can wait: they die with their driver, and no program looks them up. Writing
+        each of their states at once would be most of the cost of creating one.
         """
         if self._urgent or len(self._unwritten) + len(self._dead) >= _UNWRITTEN_MAX:
             self.write()
 
     def write(self) -> None:
-        """Write every actor whose record has changed, in as few commits as may be."""
+        """Write all changed actor records in as few commits as possible."""
         self._urgent = False
         records = [self._current(actor, change) for actor, change in self._unwritten.items()]
         records.extend(self._dead.values())
@@ -288,19 +288,19 @@ class Catalog:
             )
 
     def _bury(self, actors: list[bytes]) -> None:
-        for at in range(0, len(actors), _BURIED_TOGETHER):
-            self._buried.append(msgpack.packb(actors[at : at + _BURIED_TOGETHER]))
+        for start in range(0, len(actors), _BURIED_TOGETHER):
+            self._buried.append(msgpack.packb(actors[start : start + _BURIED_TOGETHER]))
         self._buried_len += len(actors)
 
     def _forget_dead(self) -> None:
-        """Keep the records of the latest dead actors alone."""
+        """Delete the oldest records of dead actors beyond the limit."""
         while self._buried_len > _DEAD_ACTORS_MAX:
-            gone: list[bytes] = msgpack.unpackb(self._buried[0])
-            if self._buried_len - len(gone) < _DEAD_ACTORS_MAX:
-                return  # Those that died together are forgotten together.
-            write(self.store, [Delete("actors", actor) for actor in gone])
+            oldest: list[bytes] = msgpack.unpackb(self._buried[0])
+            if self._buried_len - len(oldest) < _DEAD_ACTORS_MAX:
+                return  # A packed group is deleted only as a whole.
+            write(self.store, [Delete("actors", actor) for actor in oldest])
             self._buried.popleft()
-            self._buried_len -= len(gone)
+            self._buried_len -= len(oldest)
 
     def _current(self, actor: bytes, change: dict[str, Any]) -> ActorRecord:
         record = self._actors[actor]
@@ -309,36 +309,36 @@ class Catalog:
         return record
 
     def actors(self) -> Iterator[ActorRecord]:
-        """Yield all actors, ordered by id; of the dead the latest. Who reads may pause."""
+        """Yield the living and the latest dead actors by id. The caller may pause in between."""
         self.write()
         after, more = b"", True
         while more:
-            found = self.store.scan("actors", limit=_ACTORS_TOGETHER, after=after)
-            for _actor, entry in found.entries:
+            page = self.store.scan("actors", limit=_ACTORS_TOGETHER, after=after)
+            for _actor, entry in page.entries:
                 yield ActorRecord.unpack(entry.value)
-            more = found.more and bool(found.entries)
-            after = found.entries[-1][0] if more else b""
+            more = page.more and bool(page.entries)
+            after = page.entries[-1][0] if more else b""
 
     def actor(self, actor: bytes) -> ActorRecord | None:
-        """Return an actor as it is now, None where it is not known any more."""
+        """Return an actor's current record, or None if it is no longer known."""
         self.write()
         entry = self.store.get("actors", actor)
         return None if entry is None else ActorRecord.unpack(entry.value)
 
     def actor_named(self, name: str, namespace: str) -> bytes | None:
-        """Return the living actor of a name."""
-        found: bytes | None = read(self.store, "NAME_LOOKUP", namespace, name)
-        return found
+        """Return the living actor with this name, or None."""
+        actor_id: bytes | None = read(self.store, "NAME_LOOKUP", namespace, name)
+        return actor_id
 
     def actor_names(self, namespace: str | None) -> list[list[str]]:
-        """Return [namespace, name] of living named actors."""
+        """Return [namespace, name] for each living named actor."""
         rows = read_all(self.store, "NAME_LIST", namespace)
         return [[space, name] for space, name, _actor in rows]
 
     # -- functions ---------------------------------------------------------------------------------
 
     def keep_function(self, function: bytes, code: bytes) -> None:
-        """Keep code; whoever asks for what can't be kept is told why."""
+        """Store code. If that fails, function() raises the error later."""
         try:
             self._new_code_rows += sum(run(self.store, function_commands(function, code)))
             self._unkept.pop(function, None)
@@ -346,7 +346,7 @@ class Catalog:
             self._unkept[function] = error
 
     def collect_code(self) -> None:
-        """Delete some stored code, if enough has gathered. Nothing on this node may need any."""
+        """Delete some stored code if a collection is due. This node must need none of it."""
         if self._new_code_rows < code_gc.COLLECT_AFTER:
             return
         with contextlib.suppress(GcsUnavailableError):  # The next call tries again.
@@ -358,10 +358,10 @@ class Catalog:
                 write(self.store, writes)
 
     def function(self, function: bytes) -> bytes | None:
-        """Return the code of a function, None where it has not come yet.
+        """Return the code of a function, or None if it has not arrived yet.
 
         Raises:
-            GcsUnavailableError: it has, and could not be kept.
+            GcsUnavailableError: the code has arrived but could not be stored.
         """
         code = self.code_of(function)
         if code is None and function in self._unkept:
@@ -369,13 +369,13 @@ class Catalog:
         return code
 
     def code_of(self, function: bytes) -> bytes | None:
-        """Return the code of a function, None where it is not here."""
+        """Return the code of a function, or None if it is not stored here."""
         return function_of(self.store, function)
 
     # -- lineage and events ------------------------------------------------------------------------
 
     def class_declared(self, job: str, client: bytes, number: int, spec: Sequence[Any]) -> None:
-        """Append what a client calls by a number: its batches after it say no more than that."""
+        """Append a task class to the lineage. Later batches refer to it only by its number."""
         self._remember(job, [msgpack.packb(("class", client, number, spec))])
 
     def tasks_submitted(
@@ -387,17 +387,16 @@ class Catalog:
         *,
         is_alone: bool = False,
     ) -> int:
-        """Append batches to the ledger, as they came; returns where the first of them is.
+        """Append submitted batches to a job's lineage, and return the position of the first.
 
-        -1: none can be kept, and the tasks run all the same.
+        Return -1 if they can't be stored. The tasks run regardless.
 
         Args:
-            job: whose ledger.
-            client: who has submitted them.
-            rows: as SUBMIT has them.
-            payloads: one for each row.
-            is_alone: there are no other nodes, so no result is lost and made again. Of long
-                arguments it is enough then to keep which refs they have.
+            client: the process that submitted them.
+            rows: the rows of the SUBMIT message.
+            payloads: one payload per row.
+            is_alone: whether there are no other nodes. No result can be lost then, so only the refs
+                of large arguments are stored.
         """
         _class, first, count, *_rest = rows[-1]
         self.last_tasks[client] = max(self.last_tasks.get(client, 0), first + count - 1)
@@ -413,15 +412,15 @@ class Catalog:
         return self._remember(job, records)
 
     def origins_told(self, job: str, client: bytes, notes: bytes, dropped: int) -> None:
-        """Append what a client says of what was made of what, as it came."""
+        """Append a client's packed notes on the inputs and parents of its calls."""
         self._remember(job, [msgpack.packb(("origins", client, notes, dropped))])
 
-    def value_shared(self, job: str, identity: bytes, found: bytes) -> None:
-        """Append the small value of an object whose reference others have."""
-        self._remember(job, [msgpack.packb(("value", identity, found))])
+    def value_shared(self, job: str, object_id: bytes, outcome: bytes) -> None:
+        """Append the small value of an object whose reference was shared."""
+        self._remember(job, [msgpack.packb(("value", object_id, outcome))])
 
     def submitted(self, job: str, position: int) -> bytes | None:
-        """Return the record of a batch, None where it is not kept any more."""
+        """Return the record of a batch, or None if it is no longer stored."""
         try:
             return self.lineage.record(job, position)
         except GcsError as error:
@@ -430,15 +429,15 @@ class Catalog:
 
     @property
     def lineage_bytes_max(self) -> int:
-        """The cap of each job's lineage."""
+        """The size limit of each job's lineage."""
         return self.lineage.job_bytes_max
 
     def lineage_soon_cut(self) -> dict[str, int]:
-        """Return the jobs whose caps will cost records soon: those before the position."""
+        """Return, by job near its size limit, the position below which records will be lost."""
         return self.lineage.soon_cut()
 
     def submissions(self, job: str, position: int) -> dict[int, bytes]:
-        """Return some records by their positions, beginning with this one if it is there."""
+        """Return some records by position, including this one if it is still stored."""
         try:
             return self.lineage.records_from(job, position)
         except GcsError as error:
@@ -446,15 +445,15 @@ class Catalog:
             return {}
 
     def new_ledger(self, path: Path) -> Ledger:
-        """Open a ledger for what this node keeps of another one's lineage."""
+        """Open a log for a replica of another node's lineage."""
         return Ledger(path, max_bytes=LINEAGE_BYTES_MAX)
 
     def renew(self, job: str, record: bytes) -> int:
-        """Append a record once more, which is needed and old; returns where it is now."""
+        """Append a copy of an old record that is still needed, and return its new position."""
         return self._remember(job, [record])
 
     def forget_lineage(self, job: str) -> None:
-        """Nobody will ask for what a job has made: its driver is gone."""
+        """Delete the lineage of an ended job."""
         self.lineage.drop(job)
 
     def _remember(self, job: str, records: list[bytes]) -> int:
@@ -467,7 +466,7 @@ class Catalog:
     def tasks_finished(
         self, worker: bytes, pid: int, reports: list[list[Any]], functions: list[str]
     ) -> None:
-        """Record what a worker has executed: one event a report, and one for each that failed."""
+        """Record a worker's finished tasks: one event per report, and one per failed task."""
         now = time.time()
         name = worker.hex()
         self.events.record_batch(
@@ -504,11 +503,11 @@ class Catalog:
         """Record that a task has ended with an error."""
         self.events.record("task_failed", time.time(), object_id(client, number), function, reason)
 
-    def ran(self, worker: bytes, pid: int, packed: bytes, tally: list[Any]) -> None:
-        """Record what a worker says it ran: events as it packed them, and their sums.
+    def ran(self, worker: bytes, pid: int, packed: bytes, stats: list[Any]) -> None:
+        """Record a worker's packed events and its task statistics.
 
         Raises:
-            RemoteProtocolError: they are no events, or more than one message may have.
+            RemoteProtocolError: the events are malformed, or too many for one message.
         """
         if packed:
             try:
@@ -518,7 +517,7 @@ class Catalog:
             if batch_len > EVENTS_BATCH_MAX:
                 raise RemoteProtocolError(f"EVENTS with {batch_len} events")
             self.events.record_batch(packed)
-        dropped, functions, raised, left_out = tally[:4]
+        dropped, functions, raised, left_out = stats[:4]
         self.sums.summed(functions)
         if raised:
             self.failures.raised(worker, pid, raised, time.time())
@@ -530,11 +529,11 @@ class Catalog:
     # -- key-value ---------------------------------------------------------------------------------
 
     def kv(self, op: str, arguments: list[Any]) -> Any:
-        """Serve one KV request: put, get, delete, exists, keys."""
+        """Run one key-value request: put, get, delete, exists or keys."""
         return self.store.on_disk(partial(self._kv, op, arguments))
 
     def _kv(self, op: str, arguments: list[Any]) -> Any:
-        on_disk = self.store.store  # A user who has stored a value relies on it.
+        on_disk = self.store.store  # Bypass the write-behind buffer: users rely on a stored value.
         if op == "keys":
             return read_all(on_disk, "KV_KEYS", *arguments)
         name = KV_COMMANDS.get(op)
@@ -546,14 +545,14 @@ class Catalog:
             return read(on_disk, name, *command.fields)
         return run(on_disk, (command,))[0]
 
-    # -- upkeep ------------------------------------------------------------------------------------
+    # -- maintenance -----------------------------------------------------------------------------
 
     def flush(self, now: float) -> None:
-        """Write what has gathered; a few times a second."""
+        """Write everything that is queued. Call this a few times a second."""
         self.write()
         self.store.flush()
-        # A full disk, or no descriptor left: what is queued is kept for the next time, within its
-        # bound. Lineage and events are no reason for a node to end.
+        # If the disk is full or no descriptor is left, the data stays queued, within its limit. A
+        # failure to write lineage or events must not end the node.
         self.flush_lineage()
         try:
             self.events.flush(now)
@@ -561,17 +560,17 @@ class Catalog:
             self._unwritable("events", error)
 
     def flush_lineage(self) -> None:
-        """Write what has gathered of lineage alone."""
+        """Write only the queued lineage."""
         try:
             self.lineage_written = []
             self.lineage_written = self.lineage.flush()
         except GcsError as error:
             self._unwritable("lineage", error)
 
-    def _unwritable(self, what: str, error: GcsError) -> None:
+    def _unwritable(self, subject: str, error: GcsError) -> None:
         self.write_failures += 1
         if self.write_failures <= _FAILURES_SHOWN:
-            print(f"{what} can't be written: {error}", flush=True)
+            print(f"{subject} can't be written: {error}", flush=True)
 
     def statistics(self) -> dict[str, Any]:
         """Return sizes for status and metrics."""
@@ -587,17 +586,23 @@ class Catalog:
         }
 
     def close(self, now: float) -> None:
-        """Write everything and close; what nobody can open again is not worth writing."""
+        """Flush and close. A node that is not durable skips the final write of its tables."""
         if self._syncing is not None and not self._syncing.close():
-            print("the disk hangs: what it has not taken yet is lost with this node", flush=True)
-            return  # LMDB must not be closed while a thread is in it; the process ends anyhow.
+            print(
+                "the disk hangs: the data that it has not written yet is lost with this node",
+                flush=True,
+            )
+            # LMDB must not be closed while a thread is inside it. The process is ending anyway.
+            return
         if self.durable:
             self.write()
             if not self.store.flush():
-                print(f"{self.store.late} keys are lost: the disk takes nothing", flush=True)
+                print(f"{self.store.late} keys are lost: the disk accepts no writes", flush=True)
         self.lineage.close()
         for close in (partial(self.events.close, now), self.store.store.close):
             try:
                 close(sync=self.durable)
             except GcsError as error:
-                print(f"not all is on disk at the end of this node: {error}", flush=True)
+                print(
+                    f"some data could not be written at the end of this node: {error}", flush=True
+                )

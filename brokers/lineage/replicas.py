@@ -1,10 +1,12 @@
-"""Copies of lineage between nodes: this node's, sent to others, and those it keeps for them.
+"""Sends this node's lineage to its backups, and stores the replicas of other nodes' lineage.
 
-What    What Lineage has written is sent to the nodes that Copying chooses, as the blobs lie on
-        disk. A copy is a ledger with the writer's numbers, under the writer's incarnation. When
-        the GCS has declared that incarnation dead, its copies are sealed: they stay as they are
-        for who has to make lost objects again, and nothing that is still under way is added.
-Never   looks into a record; keeps the node's loop waiting for another node.
+replication.py chooses the backups, and the blobs are sent as they are on disk. A replica is a
+lineage log with the writer's positions, stored under the writer's incarnation. When the GCS
+declares that incarnation dead, the replica is sealed (fencing): it is kept for lineage
+reconstruction, and blobs that are still in flight are refused.
+
+This module also drives the lineage barrier (brokers/peers/lineage_barrier.py), which holds back a
+process's messages until the lineage of the references in them is replicated.
 """
 
 from __future__ import annotations
@@ -32,33 +34,31 @@ from .replication import SETTLE_S, Copying, EndLineage, SendLineage
 
 _UNREAD_S = 0.002
 _LOOK_S = 0.05
-"""Between two looks at who has waited too long for a copy."""
+"""The polling interval while messages wait at the barrier."""
 SEALED_MAX = 16
-"""Dead nodes whose lineage is kept; of more, that of the one that died first goes."""
+"""The number of dead nodes whose lineage is retained. Beyond it the oldest is deleted."""
 
 
 @define
 class _Copy:
-    """One job's lineage, of one life of another node."""
+    """The replica of one job's lineage, from one incarnation of another node."""
 
     ledger: Ledger
     sealed: bool = False
     index: SealedLineage | None = None
-    """What is in it, where this node makes lost objects again from it."""
+    """The replica's index, once this node uses it for reconstruction."""
 
 
 class LineageCopies:
-    """Both sides of copying, for one node.
+    """The sending and the receiving side of lineage replication on one node.
 
     Args:
-        node: this one.
-        members: the other nodes.
-        membership: which of their lives are over.
-        catalog: what this node has written down.
-        relays: carry what processes of two nodes say to each other.
-        loop: of this node.
-        path: folder for the copies that are kept here; emptied.
-        copies: nodes that are to keep a copy of this node's lineage.
+        node: this node's id.
+        members: the linked nodes.
+        membership: knows which incarnations are dead.
+        relays: carries the messages between processes of different nodes, and has the barrier.
+        path: the directory for the replicas. It is emptied.
+        copies: the number of nodes that should replicate this node's lineage.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class LineageCopies:
         node: NodeId,
         members: Members,
         membership: Membership,
-        catalog: Catalog,
+        local_tables: Catalog,
         *,
         relays: Relays,
         loop: Loop,
@@ -75,60 +75,59 @@ class LineageCopies:
     ) -> None:
         self._members = members
         self._membership = membership
-        self._catalog = catalog
+        self._catalog = local_tables
         self._loop = loop
         self._path = Path(path)
         self.copying = Copying(node, copies, SETTLE_S)
         self.kept: dict[tuple[NodeId, int], dict[str, _Copy]] = {}
-        """By node and incarnation, then by job."""
+        """The replicas by (node, incarnation), and then by job."""
         self.failures = 0
-        """How often a copy could not be written."""
+        """The number of failed writes to replicas."""
         self._relays = relays
         self._is_urgent = False
         self._unread: dict[ProcessId, tuple[int, float]] = {}
-        """Tasks that processes have submitted by another way than that of their references, and
-        until when they are waited for: it may be a call of an actor, which never comes."""
+        """By process: a task whose reference arrived before its submission, which takes another
+        route, and the deadline for that submission. An actor call never has one."""
         self._round: dict[str, int] = {}
-        """By job, up to where its lineage was written for those who wait."""
+        """By job, the position that must be replicated before the barrier opens."""
         self._keeper: NodeId = b""
         self.on_keeper: Callable[[], None] = lambda: None
-        """Called when another node keeps the lineage; set where the GCS is to know."""
+        """Called when the first backup changes, so that the node can register it with the GCS."""
         self.is_named: Callable[[], bool] = lambda: True
-        """Returns whether the GCS knows who that is, or can't be told."""
+        """Returns whether the GCS knows that backup as the successor, or can't be reached."""
         if self._path.exists():
             shutil.rmtree(self._path)
 
     # -- this node's lineage -----------------------------------------------------------------------
 
     def node_joined(self, node: NodeId) -> None:
-        """Another node is there."""
+        """Consider a newly linked node as a backup."""
         self.copying.node_joined(node, self._loop.now)
         self._perform()
 
     def node_lost(self, node: NodeId) -> None:
-        """A node is gone; whether for ever, the GCS says."""
+        """Replace a backup whose link has closed. Only the GCS decides whether it is dead."""
         self.copying.node_lost(node, self._loop.now)
         self._perform()
 
     def job_ended(self, job: str) -> None:
-        """A job has ended, and its lineage is gone here."""
+        """Delete the replicas of an ended job's lineage."""
         self.copying.job_ended(job)
         self._perform()
-        for (node, incarnation), copies in list(self.kept.items()):
-            if job in copies and incarnation <= self._membership.ended.get(node, 0):
-                self.ended(node, incarnation, job)  # Its own node can't say so any more.
+        for (node, incarnation), replicas in list(self.kept.items()):
+            if job in replicas and incarnation <= self._membership.ended.get(node, 0):
+                self.ended(node, incarnation, job)  # The dead writer can't send LINEAGE_ENDED.
 
     def met_all(self) -> None:
-        """All nodes that live are there: one of them is chosen, if none was."""
+        """Choose the backups now, because all living nodes are linked."""
         self.copying.met_all(self._loop.now)
         self._perform()
 
     def shared(self, process: ProcessId, number: int = 0) -> None:
-        """A process has shared a reference: it leaves when what it is of is at another node.
+        """Hold back a process's messages until the lineage of its shared ref is replicated.
 
         Args:
-            process: whose words wait.
-            number: of the task behind the reference, where nothing has come of that yet.
+            number: the ref's task number if its task has no result yet, else 0.
         """
         if self.copying.has_others:
             self._is_urgent = True
@@ -137,7 +136,7 @@ class LineageCopies:
                 self._unread[process] = number, self._loop.now + _UNREAD_S
 
     def _unread_s(self) -> float:
-        """Return how long to wait for tasks whose references were read of before them."""
+        """Return how long to wait for submissions whose references arrived first."""
         if self._unread:
             now, last = self._loop.now, self._catalog.last_tasks
             self._unread = {
@@ -150,34 +149,34 @@ class LineageCopies:
 
     @property
     def due_s(self) -> float:
-        """In how many seconds serve() has something to do."""
-        fence = self._relays.fence
-        if self._is_urgent and not fence.is_copying:
+        """The seconds until serve() has work to do."""
+        barrier = self._relays.fence
+        if self._is_urgent and not barrier.is_copying:
             return self._unread_s()
-        return float("inf") if fence.is_open else _LOOK_S
+        return float("inf") if barrier.is_open else _LOOK_S
 
     def serve(self) -> None:
-        """Have copied what somebody waits for, and let go what has waited."""
-        fence = self._relays.fence
-        if not (self._is_urgent or fence.is_copying):
+        """Replicate the lineage that the barrier awaits, and release the unblocked messages."""
+        barrier = self._relays.fence
+        if not (self._is_urgent or barrier.is_copying):
             return
-        if fence.is_copying and self._has_round():
-            fence.ends()
-        if self._is_urgent and not fence.is_copying and not self._unread_s():
+        if barrier.is_copying and self._has_round():
+            barrier.ends()
+        if self._is_urgent and not barrier.is_copying and not self._unread_s():
             self._is_urgent = False
             self._catalog.flush_lineage()
             self._round = {each.job: each.end for each in self._catalog.lineage_written}
-            fence.begins()
+            barrier.begins()
             self._written()
             if self._has_round():
-                fence.ends()
-        for said in fence.ready():
-            self._relays.pass_on(said)
+                barrier.ends()
+        for message in barrier.ready():
+            self._relays.pass_on(message)
 
     def _has_round(self) -> bool:
-        """Whether another node has what was written, and would be asked for it; or nobody can."""
-        copying = self.copying
-        return not copying.can_keep or (self.is_named() and copying.has(self._round))
+        """Return whether the successor has the awaited lineage, or no node can store it."""
+        replication = self.copying
+        return not replication.can_keep or (self.is_named() and replication.has(self._round))
 
     def _written(self) -> None:
         now = self._loop.now
@@ -186,7 +185,7 @@ class LineageCopies:
         self._perform()
 
     def sweep(self) -> None:
-        """A few times a second, after the ledgers were flushed."""
+        """Send new lineage and seal replicas. Call this a few times a second, after a flush."""
         self.copying.tick(self._loop.now)
         self._written()
         self._seal()
@@ -214,7 +213,7 @@ class LineageCopies:
                 break
             size += len(blob)
             end = position + record_count(blob)
-            if len(blob) <= LINK_FRAME_BYTES_MAX:  # Else there is a gap in the copy.
+            if len(blob) <= LINK_FRAME_BYTES_MAX:  # A larger blob is skipped and leaves a gap.
                 positions.append(position)
                 blobs.append(blob)
         incarnation = self._membership.incarnation
@@ -235,19 +234,19 @@ class LineageCopies:
         return self._members.send(node, kind, *fields, payloads=payloads)
 
     def acknowledged(self, node: NodeId, job: str, position: int) -> None:
-        """LINEAGE_KEPT: a node has written what it was sent."""
+        """Handle LINEAGE_ACK: a backup has written the lineage below this position."""
         self.copying.kept(node, job, position, self._loop.now)
         self._perform()
 
-    # -- copies of others' -------------------------------------------------------------------------
+    # -- replicas of other nodes' lineage --------------------------------------------------------
 
     def received(
         self, node: NodeId, incarnation: int, job: str, positions: list[int], *blobs: Payload
     ) -> None:
-        """LINEAGE: keep blobs that begin at these positions; the last one is where they end.
+        """Handle LINEAGE: store blobs at these positions. The extra last position is their end.
 
         Raises:
-            RemoteProtocolError: they are damaged, or of a life that is over.
+            RemoteProtocolError: the blobs are damaged, or come from a dead incarnation.
         """
         if len(positions) != len(blobs) + 1 or positions != sorted(positions):
             raise errors.RemoteProtocolError("LINEAGE with blobs and positions that do not match")
@@ -257,87 +256,87 @@ class LineageCopies:
         if any(each is None for each in records):
             raise errors.RemoteProtocolError("LINEAGE that is damaged")
         try:
-            ledger = self._copy_of(node, incarnation, job).ledger
+            log = self._copy_of(node, incarnation, job).ledger
             for position, each in zip(positions, records, strict=False):
                 assert each is not None
-                if position > ledger.next_position:
-                    ledger.skip_to(position)
-                ledger.append(each[ledger.next_position - position :])
-            if positions[-1] > ledger.next_position:
-                ledger.skip_to(positions[-1])
-            kept = ledger.flush()
+                if position > log.next_position:
+                    log.skip_to(position)
+                log.append(each[log.next_position - position :])
+            if positions[-1] > log.next_position:
+                log.skip_to(positions[-1])
+            stored_end = log.flush()
         except errors.GcsError as error:
             self.failures += 1
             print(f"lineage of node {node.hex()} can't be kept: {error}", flush=True)
-            kept = positions[0]
-        self._tell(node, peer_messages.LINEAGE_KEPT, job, kept)
+            stored_end = positions[0]
+        self._tell(node, peer_messages.LINEAGE_KEPT, job, stored_end)
 
     def _copy_of(self, node: NodeId, incarnation: int, job: str) -> _Copy:
-        copies = self.kept.setdefault((node, incarnation), {})
-        copy = copies.get(job)
-        if copy is None:
+        replicas = self.kept.setdefault((node, incarnation), {})
+        replica = replicas.get(job)
+        if replica is None:
             path = self._path / f"{node.hex()}-{incarnation}" / (job or "none")
-            copy = copies[job] = _Copy(self._catalog.new_ledger(path))
-        return copy
+            replica = replicas[job] = _Copy(self._catalog.new_ledger(path))
+        return replica
 
     def ended(self, node: NodeId, incarnation: int, job: str) -> None:
-        """LINEAGE_ENDED: a job of another node has ended, and its copy can go."""
-        copies = self.kept.get((node, incarnation), {})
-        copy = copies.pop(job, None)
-        if copy is not None:
-            copy.ledger.discard()
-        if not copies:
+        """Handle LINEAGE_ENDED: delete the replica of another node's ended job."""
+        replicas = self.kept.get((node, incarnation), {})
+        replica = replicas.pop(job, None)
+        if replica is not None:
+            replica.ledger.discard()
+        if not replicas:
             self.kept.pop((node, incarnation), None)
 
     def of_dead(self, node: NodeId) -> dict[str, SealedLineage]:
-        """Return what the jobs of a dead node had submitted there, as far as it came here."""
-        found: dict[str, SealedLineage] = {}
-        for (writer, _incarnation), copies in self.kept.items():
-            for job, copy in copies.items() if writer == node else ():
-                copy.index = copy.index or SealedLineage(copy.ledger)
-                found[job] = copy.index
-        return found
+        """Return an index of each job's replica of a dead node's lineage."""
+        indexes: dict[str, SealedLineage] = {}
+        for (writer, _incarnation), replicas in self.kept.items():
+            for job, replica in replicas.items() if writer == node else ():
+                replica.index = replica.index or SealedLineage(replica.ledger)
+                indexes[job] = replica.index
+        return indexes
 
     def _seal(self) -> None:
-        """Close the copies of lives that the GCS has declared dead."""
+        """Seal the replicas of the incarnations that the GCS has declared dead."""
         ended = self._membership.ended
-        for (node, incarnation), copies in self.kept.items():
+        for (node, incarnation), replicas in self.kept.items():
             if incarnation <= ended.get(node, 0) and not all(
-                each.sealed for each in copies.values()
+                each.sealed for each in replicas.values()
             ):
-                for job, copy in copies.items():
-                    copy.sealed = True
+                for job, replica in replicas.items():
+                    replica.sealed = True
                     print(
                         f"the lineage of job {job or 'none'} on node {node.hex()}, incarnation"
-                        f" {incarnation}, ends at {copy.ledger.next_position}: its node is dead",
+                        f" {incarnation}, ends at {replica.ledger.next_position}: its node is dead",
                         flush=True,
                     )
         sealed = [
-            key for key, copies in self.kept.items() if any(c.sealed for c in copies.values())
+            key for key, replicas in self.kept.items() if any(c.sealed for c in replicas.values())
         ]
         for key in sealed[: max(0, len(sealed) - SEALED_MAX)]:
-            for copy in self.kept.pop(key).values():
-                copy.ledger.discard()
+            for replica in self.kept.pop(key).values():
+                replica.ledger.discard()
 
-    # -- for people and tests ----------------------------------------------------------------------
+    # -- inspection ------------------------------------------------------------------------------
 
     def rows(self) -> list[dict[str, Any]]:
-        """Return a row for each copy that is kept here."""
+        """Return one row for each replica on this node."""
         return [
             {
                 "node": node.hex(),
                 "incarnation": incarnation,
                 "job": job,
-                "records": copy.ledger.next_position,
-                "bytes": copy.ledger.statistics().stored_bytes,
-                "sealed": copy.sealed,
+                "records": replica.ledger.next_position,
+                "bytes": replica.ledger.statistics().stored_bytes,
+                "sealed": replica.sealed,
             }
-            for (node, incarnation), copies in self.kept.items()
-            for job, copy in copies.items()
+            for (node, incarnation), replicas in self.kept.items()
+            for job, replica in replicas.items()
         ]
 
     def statistics(self) -> dict[str, Any]:
-        """Return what others keep for this node, and what it keeps for them."""
+        """Return the state of this node's backups and of the replicas that it stores."""
         return {
             "kept_by": sorted(each.hex() for each in self.copying.backups),
             "not_kept_yet": self.copying.behind(),
@@ -346,8 +345,8 @@ class LineageCopies:
         }
 
     def close(self) -> None:
-        """This node ends, and with it the copies it kept."""
-        for copies in self.kept.values():
-            for copy in copies.values():
-                copy.ledger.discard()
+        """Delete all replicas."""
+        for replicas in self.kept.values():
+            for replica in replicas.values():
+                replica.ledger.discard()
         self.kept.clear()

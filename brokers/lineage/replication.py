@@ -1,10 +1,8 @@
-"""Which nodes keep copies of this node's lineage, and what each has still to get.
+"""Chooses the nodes that replicate this node's lineage, and tracks their progress.
 
-What    Copying chooses the nodes, follows how far each has kept each job's ledger, and says what
-        to send next: one message at a time to each, so that lineage never crowds out what others
-        wait for. A node that could not keep what it was sent is tried again after a while.
-Never   sees a record, or decides what a copy is good for.
-Source  the ledger of Apache BookKeeper: one writer, f + 1 copies, sealed by epoch.
+Each backup has only one message in flight, so lineage never crowds out more urgent traffic. A
+backup that could not store a message is retried after a delay, or replaced. The design follows the
+ledgers of Apache BookKeeper: one writer, f + 1 copies, and fencing by epoch.
 """
 
 from __future__ import annotations
@@ -15,16 +13,16 @@ from zray._records import define, frozen
 from zray.protocol.ids import NodeId
 
 SETTLE_S = 0.3
-"""A node that has just started waits so long for the others, at most, before it chooses: else all
-would choose the head, which each of them meets first."""
+"""A new node waits at most this long for the others before it chooses. Otherwise all nodes would
+choose the head, which each of them meets first."""
 
 RETRY_S = 1.0
-"""A node that has kept nothing of what it was sent is left alone for so long."""
+"""The delay before a backup that stored nothing of the last message is tried again."""
 
 
 @frozen
 class SendLineage:
-    """Send a node records of a job from a position on, and tell sent()."""
+    """Send a job's records from a position on to a node, and then call on_sent()."""
 
     node: NodeId
     job: str
@@ -33,7 +31,7 @@ class SendLineage:
 
 @frozen
 class EndLineage:
-    """Tell a node that a job has ended: its copy can go."""
+    """Tell a node to delete the replica of an ended job."""
 
     node: NodeId
     job: str
@@ -44,22 +42,22 @@ Command = SendLineage | EndLineage
 
 @define
 class _Backup:
-    """A node that keeps copies."""
+    """The replication state of one backup."""
 
     kept: dict[str, int]
-    """By job: the position below which it has everything that there is."""
+    """By job: the position below which the backup has all available records."""
     sending: str | None = None
-    """The job whose records are under way to it."""
+    """The job whose records are in flight to the backup."""
     left_alone_until: float = 0.0
 
 
 class Copying:
-    """The copies of one node's lineage.
+    """The replication state of one node's lineage.
 
     Args:
-        own: this node.
-        copies: how many nodes are to keep one; fewer where fewer are there.
-        settle_s: seconds from the first other node to the choice.
+        own: this node's id.
+        copies: the number of backups to use, if there are enough nodes.
+        settle_s: the seconds between meeting the first node and choosing the backups.
     """
 
     def __init__(self, own: NodeId, copies: int, settle_s: float = 0.0) -> None:
@@ -69,35 +67,35 @@ class Copying:
         self._chooses_at = float("inf")
         self.nodes: set[NodeId] = set()
         self.full: set[NodeId] = set()
-        """Those of them that could not write what they were sent last."""
+        """The nodes that could not store their last message."""
         self.backups: dict[NodeId, _Backup] = {}
         self.ledgers: dict[str, tuple[int, int]] = {}
-        """By job: what there is to copy, [first, end)."""
+        """By job: the range [first, end) of records to replicate."""
         self.commands: list[Command] = []
 
     # -- nodes -----------------------------------------------------------------------------------
 
     def node_joined(self, node: NodeId, now: float) -> None:
-        """Another node is there that may keep copies."""
+        """Add a candidate for a backup."""
         self._chooses_at = min(self._chooses_at, now + self._settle_s)
         self.nodes.add(node)
         self._choose(now)
 
     def met_all(self, now: float) -> None:
-        """All nodes that live are there."""
+        """Choose the backups now, because all living nodes are linked."""
         if now < self._chooses_at:
             self._chooses_at = now
             self._choose(now)
 
     def node_lost(self, node: NodeId, now: float) -> None:
-        """A node is gone, and the copies it kept: another one gets all."""
+        """Remove a node. If it was a backup, its replacement receives all records."""
         self.nodes.discard(node)
         self.full.discard(node)
         self.backups.pop(node, None)
         self._choose(now)
 
     def _choose(self, now: float) -> None:
-        """Who was chosen stays. Each node has an order of its own, so that the work is shared."""
+        """Choose the missing backups. Each node has its own ranking, to spread the load."""
         if now < self._chooses_at:
             return
         others = sorted(
@@ -110,11 +108,11 @@ class Copying:
 
     @property
     def keeper(self) -> NodeId:
-        """The node that was chosen first, and is to succeed this one; b"": there is none."""
+        """The backup that was chosen first and is this node's successor, or b""."""
         return next(iter(self.backups), b"")
 
     def has(self, ends: dict[str, int]) -> bool:
-        """Return whether the keeper has these jobs up to these positions."""
+        """Return whether the first backup has these jobs' records up to these positions."""
         for backup in self.backups.values():
             return all(
                 backup.kept.get(job, 0) >= end for job, end in ends.items() if job in self.ledgers
@@ -123,46 +121,46 @@ class Copying:
 
     @property
     def has_others(self) -> bool:
-        """Whether some node can keep a copy."""
+        """Whether replication is enabled and there is another node."""
         return bool(self.nodes and self.copies)
 
     @property
     def can_keep(self) -> bool:
-        """Whether one of them has room for it, as far as is known."""
+        """Whether some node is believed to have space for a replica."""
         return bool(self.nodes - self.full and self.copies)
 
-    # -- this node's ledgers -----------------------------------------------------------------------
+    # -- this node's logs ------------------------------------------------------------------------
 
     def written(self, job: str, first: int, end: int, now: float) -> None:
-        """Records [first, end) of a job are on this node's disk."""
+        """Record that a job's records [first, end) are on this node's disk, and replicate them."""
         if self.ledgers.get(job) != (first, end):
             self.ledgers[job] = first, end
             for node in self.backups:
                 self._next(node, now)
 
     def job_ended(self, job: str) -> None:
-        """A job's lineage is needed no more."""
+        """Stop replicating an ended job, and have its replicas deleted."""
         self.ledgers.pop(job, None)
         for node, backup in self.backups.items():
             if backup.kept.pop(job, None) is not None or backup.sending == job:
                 self.commands.append(EndLineage(node, job))
 
-    # -- what was sent and kept --------------------------------------------------------------------
+    # -- sends and acknowledgements --------------------------------------------------------------
 
-    def sent(self, node: NodeId, job: str, count: int) -> None:
-        """So many bytes went out for a SendLineage; 0: there was nothing to send, or no link."""
+    def sent(self, node: NodeId, job: str, nbytes: int) -> None:
+        """Record the bytes sent for a SendLineage. 0 means that there was no data or no link."""
         backup = self.backups.get(node)
-        if backup is not None and backup.sending == job and not count:
+        if backup is not None and backup.sending == job and not nbytes:
             backup.sending = None
 
     def kept(self, node: NodeId, job: str, position: int, now: float) -> None:
-        """A node has everything of a job that lies below a position."""
+        """Record that a backup has all of a job's records below a position."""
         backup = self.backups.get(node)
         if backup is None:
             return
         if job in self.ledgers:
             if position <= backup.kept.get(job, 0):
-                backup.left_alone_until = now + RETRY_S  # Its disk is full, it may be.
+                backup.left_alone_until = now + RETRY_S  # Its disk is probably full.
                 self.full.add(node)
             else:
                 self.full.discard(node)
@@ -175,13 +173,13 @@ class Copying:
             self._next(node, now)
 
     def _replace(self, node: NodeId, now: float) -> None:
-        """Choose another node for one that can't write: somebody may wait for the copy."""
+        """Replace a backup that can't write, because a process may be waiting at the barrier."""
         backup = self.backups.pop(node)
         self.commands.extend(EndLineage(node, job) for job in backup.kept)
         self._choose(now)
 
     def tick(self, now: float) -> None:
-        """Try again what did not work, a few times a second."""
+        """Retry failed sends. Call this a few times a second."""
         if not self.backups:
             self._choose(now)
         for node in self.backups:
@@ -194,16 +192,16 @@ class Copying:
         for job, (first, end) in self.ledgers.items():
             position = max(first, backup.kept.get(job, 0))
             if position < end:
-                # To the end of the line: of several jobs each gets its turn.
+                # Move the job to the end, so that jobs are served round-robin.
                 self.ledgers[job] = self.ledgers.pop(job)
                 backup.sending = job
                 self.commands.append(SendLineage(node, job, position))
                 return
 
-    # -- for people and tests ----------------------------------------------------------------------
+    # -- inspection ------------------------------------------------------------------------------
 
     def behind(self) -> int:
-        """Return how many records some chosen node has not kept yet."""
+        """Return the number of records that the backups lack, summed over all backups."""
         return sum(
             max(0, end - max(first, backup.kept.get(job, 0)))
             for backup in self.backups.values()
@@ -211,12 +209,14 @@ class Copying:
         )
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is violated."""
         assert self.own not in self.nodes
         assert self.backups.keys() <= self.nodes
         if self.backups or not self._settle_s:
             assert len(self.backups) == min(self.copies, len(self.nodes))
         for backup in self.backups.values():
-            assert backup.kept.keys() <= self.ledgers.keys(), "kept for a job that has ended"
+            assert backup.kept.keys() <= self.ledgers.keys(), (
+                "a backup position for a job that has ended"
+            )
         for first, end in self.ledgers.values():
             assert 0 <= first <= end

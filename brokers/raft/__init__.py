@@ -1,10 +1,11 @@
 """The Raft consensus algorithm, independent of the state that it replicates.
 
-Files (P = pure state machine, S = does I/O):
+Start with raft.py. brokers/gcs/raft_node.py connects it to the disk, the network and the GCS.
 
-    configuration.py  P  who votes on what the tables have
-    raft.py           P  who leads the voters, and what is committed
-    progress.py       P  what the leader knows of each other voter
-    messages.py       P  messages between voters, packed and checked
-    log.py            P  the last entries of a log, in memory
+Files (P = pure state machine, S = does I/O):
+    configuration.py  P  the voters and learners, and the policy for membership changes
+    raft.py           P  leader election, log replication, ReadIndex and leadership transfer
+    progress.py       P  the leader's replication state for each follower
+    messages.py       P  the wire format of Raft messages
+    log.py            P  the in-memory tail of the log, and its compaction
 """

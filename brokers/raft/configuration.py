@@ -1,11 +1,12 @@
-"""Who votes on what the GCS's tables have, and who follows without a vote.
+"""The Raft configuration (voters and learners) and the policy for membership changes.
 
-What    The group is one row of the tables, so that it comes to each voter by the log, as all else
-        does. next_group() says what to change, one vote at a time: one, three or five vote, since
-        two are worse than one. The row names the cluster, too, by the voter that began it: that is
-        another one after each `gcs recover`, restore, or loss of its disk.
-Never   counts a vote; changes two votes at once: the majorities of before and after might have
-        nobody in common.
+The configuration is one row of the GCS tables, so the log replicates it like any other data.
+next_configuration() aims for one, three or five voters, because two voters are less available than
+one. It promotes or demotes only one member at a time: otherwise the old and the new quorum might
+not overlap.
+
+The row also holds the cluster id, which is the id of the voter that founded the cluster. The id
+changes after `gcs recover`, after a restore, and when the only voter loses its disk.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _CLUSTERS_MAX = 8
 
 @frozen
 class Member:
-    """One of them; `address` is where its node is reached."""
+    """A voter or a learner. `address` is the address of the node that runs it."""
 
     voter_id: bytes
     address: str
@@ -32,61 +33,62 @@ class Member:
 
 @dataclass(frozen=True)
 class Group:
-    """All of them, by their ids. Each message asks for them, so they are worked out once."""
+    """An immutable set of members. Derived values are cached because every message needs them."""
 
     members: tuple[Member, ...] = ()
     clusters: tuple[bytes, ...] = ()
-    """The cluster's id, and behind it those of the clusters from whose tables it has begun."""
+    """The cluster's id, followed by the ids of the clusters from which its tables descend."""
 
     @cached_property
     def voters(self) -> frozenset[bytes]:
-        """The ids of those that vote."""
-        return frozenset(one.voter_id for one in self.members if one.votes)
+        """The ids of the voting members."""
+        return frozenset(member.voter_id for member in self.members if member.votes)
 
     @cached_property
     def addresses(self) -> Mapping[bytes, str]:
-        """The address of each."""
-        return {one.voter_id: one.address for one in self.members}
+        """The address of each member, by id."""
+        return {member.voter_id: member.address for member in self.members}
 
     def with_member(self, member: Member) -> Group:
-        """Return the group with one more, or with one as it is now."""
-        others = [one for one in self.members if one.voter_id != member.voter_id]
+        """Return a copy with this member added or updated."""
+        others = [other for other in self.members if other.voter_id != member.voter_id]
         return Group((*others, member), self.clusters)
 
     def without(self, voter_id: bytes) -> Group:
-        """Return the group without one."""
-        others = tuple(one for one in self.members if one.voter_id != voter_id)
+        """Return a copy without this member."""
+        others = tuple(member for member in self.members if member.voter_id != voter_id)
         return Group(others, self.clusters)
 
     def begun_by(self, voter_id: bytes) -> Group:
-        """Return the group as that of another cluster, which goes on with these tables."""
-        before = tuple(one for one in self.clusters if one != voter_id)
-        return Group(self.members, (voter_id, *before)[:_CLUSTERS_MAX])
+        """Return a copy for a new cluster that this voter founds from the present tables."""
+        ancestors = tuple(cluster_id for cluster_id in self.clusters if cluster_id != voter_id)
+        return Group(self.members, (voter_id, *ancestors)[:_CLUSTERS_MAX])
 
     def pack(self) -> bytes:
-        """Return the row's value."""
-        rows = [(one.voter_id, one.address, one.votes) for one in self.members]
+        """Serialize the configuration as the value of its row."""
+        rows = [(member.voter_id, member.address, member.votes) for member in self.members]
         return packb((self.clusters, rows))
 
     @classmethod
     def unpack(cls, packed: bytes) -> Group:
-        """Return what pack() has packed, or a release for which clusters had no ids."""
-        found = unpackb(packed)
-        has_id = len(found) == 2 and all(type(one) is bytes for one in found[0])
-        clusters, rows = found if has_id else ((), found)
-        return cls(tuple(Member(*row) for row in rows), tuple(clusters))
+        """Parse the output of pack(), or the older format that has no cluster ids."""
+        fields = unpackb(packed)
+        has_id = len(fields) == 2 and all(type(item) is bytes for item in fields[0])
+        cluster_ids, rows = fields if has_id else ((), fields)
+        return cls(tuple(Member(*row) for row in rows), tuple(cluster_ids))
 
 
 def goes_on(clusters: Sequence[bytes], other: Sequence[bytes]) -> bool:
-    """Return whether a cluster is the other one, or has begun with its tables.
+    """Return whether a cluster is the other cluster, or was founded from its tables.
 
-    Each is given as in Group; one without an id may be any.
+    Both arguments have the form of Configuration.cluster_ids. A cluster without an id matches every
+    cluster.
     """
     return not clusters or not other or other[0] in clusters
 
 
 def foreign(clusters: Sequence[bytes], own: Sequence[bytes]) -> str:
-    """Return in a sentence that somebody's own tables are not those of a cluster."""
+    """Return the error text for a node whose own tables belong to another cluster."""
     return (
         f"the cluster there is {clusters[0].hex()}, and the tables here are those of cluster"
         f" {own[0].hex()}. To join that one, begin in a new directory (--dir). To go on with the"
@@ -95,39 +97,48 @@ def foreign(clusters: Sequence[bytes], own: Sequence[bytes]) -> str:
 
 
 def votes_wanted(members: int) -> int:
-    """Return how many of so many members are to vote: one, three or five."""
-    wanted = min(VOTERS_MAX, members)
-    return wanted - (wanted % 2 == 0)
+    """Return how many of this many members should vote: one, three or five."""
+    count = min(VOTERS_MAX, members)
+    return count - (count % 2 == 0)
 
 
 def next_group(
-    group: Group, leader: bytes, ready: Set[bytes], gone: Set[bytes] = frozenset()
+    config: Group, leader: bytes, ready: Set[bytes], unreachable: Set[bytes] = frozenset()
 ) -> Group | None:
-    """Return the group with one vote given or taken, or None where it is as it should be.
+    """Return the configuration after the next single-member change, or None if none is needed.
 
     Args:
-        group: as it is.
-        leader: keeps its vote.
-        ready: those that answer, and have what the leader has.
-        gone: those that have not answered for long. One that waits gets the vote of such a one.
+        config: the current configuration.
+        leader: the leader's id. The leader is never demoted.
+        ready: the members that respond and have caught up with the leader.
+        unreachable: the members that have not responded for a long time. Such a voter is demoted if
+            a learner is ready to replace it.
     """
-    for one in group.members:
-        if not one.votes and one.voter_id in ready:
-            for other in group.members:
-                if other.address == one.address and other.voter_id != one.voter_id:
-                    return group.without(other.voter_id)  # It has lost its disk, and is another.
-    voting = [one for one in group.members if one.votes]
-    waiting = [one for one in group.members if not one.votes and one.voter_id in ready]
-    wanted = votes_wanted(len(voting) + len(waiting))
-    for one in voting:
-        if waiting and one.voter_id in gone:
-            return group.with_member(Member(one.voter_id, one.address, votes=False))
-    if len(voting) < wanted:
-        return group.with_member(Member(waiting[0].voter_id, waiting[0].address, votes=True))
-    # One that is only late gets a vote soon: until then two have all writes, not the leader alone.
-    is_late = any(not one.votes and one.voter_id not in gone for one in group.members)
-    if len(voting) > wanted and not is_late:
-        others = [one for one in voting if one.voter_id != leader]
-        last = next((one for one in others if one.voter_id not in ready), others[-1])
-        return group.with_member(Member(last.voter_id, last.address, votes=False))
+    for member in config.members:
+        if not member.votes and member.voter_id in ready:
+            for other in config.members:
+                if other.address == member.address and other.voter_id != member.voter_id:
+                    # The member lost its disk and came back with a new id.
+                    return config.without(other.voter_id)
+    voters = [member for member in config.members if member.votes]
+    ready_learners = [
+        member for member in config.members if not member.votes and member.voter_id in ready
+    ]
+    target = votes_wanted(len(voters) + len(ready_learners))
+    for member in voters:
+        if ready_learners and member.voter_id in unreachable:
+            return config.with_member(Member(member.voter_id, member.address, votes=False))
+    if len(voters) < target:
+        return config.with_member(
+            Member(ready_learners[0].voter_id, ready_learners[0].address, votes=True)
+        )
+    # A learner that only lags will soon be promoted. Until then keep the extra voter, so that every
+    # write is on two disks and not only on the leader's.
+    has_lagging_learner = any(
+        not member.votes and member.voter_id not in unreachable for member in config.members
+    )
+    if len(voters) > target and not has_lagging_learner:
+        others = [member for member in voters if member.voter_id != leader]
+        demoted = next((member for member in others if member.voter_id not in ready), others[-1])
+        return config.with_member(Member(demoted.voter_id, demoted.address, votes=False))
     return None

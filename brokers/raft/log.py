@@ -1,8 +1,7 @@
-"""The last entries of a log in memory, for voters that lack some of them.
+"""The in-memory tail of the Raft log, from which the leader replicates to its followers.
 
-What    Each entry has an index, and the term of who made it. What is forgotten was committed; of
-        the last one that was, the term is known still.
-Never   opens a file; knows which entries are committed.
+Log compaction drops committed entries from the front. The index and the term of the last compacted
+entry are retained for the consistency check of AppendEntries.
 """
 
 from __future__ import annotations
@@ -15,18 +14,19 @@ from zray._records import frozen
 VOTER_ID_BYTES = 8
 
 ENTRY = 1
-"""An entry with changes of the tables."""
+"""The kind of an entry that changes the GCS tables."""
 
 VOTE = 2
-"""No entry: whom this voter has given its vote."""
+"""The kind of a write-ahead log record that holds a HardState instead of an entry."""
 
 VOTERS = 3
-"""An entry that changes who votes, among others: that holds as soon as it is in the log."""
+"""The kind of an entry that also changes the configuration. The new configuration applies as soon
+as the entry is in the log, even before it is committed."""
 
 
 @frozen
 class LogEntry:
-    """One entry: its number, the term it was made in, its changes, and which kind it is."""
+    """One log entry. `body` holds the serialized changes to the tables."""
 
     index: int
     body: bytes
@@ -36,18 +36,18 @@ class LogEntry:
 
 @frozen
 class Vote:
-    """The term that a voter is in, and whom it has given its vote there; b"": nobody."""
+    """The Raft state that must survive a restart: the current term and the vote (b"": none)."""
 
     term: int = 0
     voter: bytes = b""
 
 
 class Entries:
-    """See the module's docstring.
+    """The entries that follow the last compacted one.
 
     Args:
-        index: of the entry before the first one.
-        term: of that one.
+        index: the index of the last compacted entry.
+        term: the term of that entry.
     """
 
     def __init__(self, index: int, term: int) -> None:
@@ -55,35 +55,33 @@ class Entries:
         self.restart(index, term)
 
     def restart(self, index: int, term: int) -> None:
-        """Forget all, up to this entry."""
+        """Drop all entries and treat the entry at `index` as the last compacted one."""
         self._kept.clear()
         self._before, self._before_term = index, term
         self.nbytes = 0
 
     @property
     def before(self) -> int:
-        """The index of the last entry that is not here."""
+        """The index of the last entry that is no longer in memory."""
         return self._before
 
     @property
     def last(self) -> int:
-        """The index of the last entry."""
         return self._before + len(self._kept)
 
     @property
     def last_term(self) -> int:
-        """The term of the last entry."""
         return self._kept[-1].term if self._kept else self._before_term
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of an entry, None where it is not here."""
+        """Return the term of an entry, or None if the log does not have it."""
         if index == self._before:
             return self._before_term
-        place = index - self._before - 1
-        return self._kept[place].term if 0 <= place < len(self._kept) else None
+        offset = index - self._before - 1
+        return self._kept[offset].term if 0 <= offset < len(self._kept) else None
 
     def since(self, index: int, nbytes_max: int | None = None) -> list[LogEntry]:
-        """Return those behind `index`: all, or one and what else is within the size."""
+        """Return the entries after `index`, stopping once they total `nbytes_max`."""
         start = index - self._before
         if nbytes_max is None:
             return self._kept[start:]
@@ -94,22 +92,23 @@ class Entries:
         return self._kept[start:end]
 
     def append(self, entries: Sequence[LogEntry]) -> None:
-        """Add entries behind the last one."""
-        assert not entries or entries[0].index == self.last + 1, "a hole in the log"
+        assert not entries or entries[0].index == self.last + 1, (
+            "the new entries would leave a gap in the log"
+        )
         self._kept += entries
         self.nbytes += sum(len(entry.body) for entry in entries)
 
     def cut(self, index: int) -> None:
-        """Forget this entry and those behind it: others take their place."""
+        """Delete the entries from `index` on, because they conflict with the leader's."""
         start = index - self._before - 1
         self.nbytes -= sum(len(entry.body) for entry in self._kept[start:])
         del self._kept[start:]
 
     def forget(self, index: int, nbytes_max: int) -> None:
-        """Forget the first entries, up to `index` at the most, where all are larger than this."""
+        """Drop the oldest entries, at most up to `index`, if the log exceeds `nbytes_max`."""
         if self.nbytes <= nbytes_max:
             return
-        # A quarter at a time: dropping from the front of a list moves all the rest of it.
+        # Drop a quarter at a time, because deleting from the front of a list moves all other items.
         count = 0
         while count < index - self._before and self.nbytes > nbytes_max * 3 // 4:
             self.nbytes -= len(self._kept[count].body)
@@ -119,7 +118,9 @@ class Entries:
             del self._kept[:count]
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant does not hold."""
+        """Raise AssertionError if an invariant is violated."""
         assert self.nbytes == sum(len(entry.body) for entry in self._kept)
-        assert all(entry.index == self._before + at for at, entry in enumerate(self._kept, 1))
-        assert all(one.term <= other.term for one, other in pairwise(self._kept))
+        assert all(
+            entry.index == self._before + offset for offset, entry in enumerate(self._kept, 1)
+        )
+        assert all(earlier.term <= later.term for earlier, later in pairwise(self._kept))

@@ -1,20 +1,22 @@
-"""Messages between voters, to bytes and back.
+"""The wire format of Raft messages, with validation of received ones.
 
-What    A message is one msgpack array [version, from, address, to, clusters, term, kind, *fields]:
-        who says it and where it is reached, whom it is for, the cluster of the sender's tables
-        (brokers/raft/configuration.py), and its term. An entry is [term, kind, body]; `before` is
-        the one in front of the first of them.
-            ASK         [is_trial, last, last_term, is_called] give me your vote; on trial, or
-                        called by the leader itself
-            GIVEN       [is_trial, is_given] the answer
-            BEAT        [committed, round] I lead
-            HEARD       [round] the answer
-            APPEND      [before, before_term, committed, round, [entry, ...]]
-            APPENDED    [is_done, has, round] up to where the logs agree, or may agree
-            LEAD        [] take my place
-            PAGE        [number, last, last_term, revision, rows, changes] a part of all tables
-            PAGE_TAKEN  [number]
-Never   opens a socket; knows what follows from a message.
+A message is one msgpack array, [version, sender, address, to, cluster_ids, term, kind, *fields].
+`address` is the sender's address, and `cluster_ids` identifies the cluster of the sender's tables
+(see configuration.py). The fields of each kind are:
+
+    REQUEST_VOTE               [pre_vote, last_log_index, last_log_term, force]
+    VOTE_RESPONSE              [pre_vote, granted]
+    HEARTBEAT                  [commit_index, read_round]
+    HEARTBEAT_RESPONSE         [read_round]
+    APPEND_ENTRIES             [prev_log_index, prev_log_term, commit_index, read_round, entries]
+    APPEND_ENTRIES_RESPONSE    [success, match_index, read_round]
+    TIMEOUT_NOW                []
+    INSTALL_SNAPSHOT           [chunk_number, last_index, last_term, revision, rows, changes]
+    INSTALL_SNAPSHOT_RESPONSE  [chunk_number]
+
+Each entry is [term, kind, body]. `force` marks an election that the leader requested with
+TIMEOUT_NOW. If `success` is false, `match_index` is a hint: the last index at which the logs may
+match.
 """
 
 from __future__ import annotations
@@ -33,12 +35,12 @@ VERSION = 2
 
 ASK, GIVEN, BEAT, HEARD, APPEND, APPENDED, LEAD, PAGE, PAGE_TAKEN = range(1, 10)
 ANSWERS = frozenset((HEARD, APPENDED, PAGE_TAKEN))
-"""What a voter says to its leader alone."""
+"""The kinds that a follower sends only to its leader."""
 
 
 @frozen
 class VoterMessage:
-    """One of them."""
+    """A Raft message with the routing fields that it has on the wire."""
 
     sender: bytes
     address: str
@@ -91,47 +93,49 @@ _rows = list_of(_is_snapshot_row)
 _changes = or_none(list_of(_is_change))
 
 _FIELDS: dict[int, tuple[str, tuple[Check, ...]]] = {
-    ASK: ("ASK", (is_flag, is_count, is_count, is_flag)),
-    GIVEN: ("GIVEN", (is_flag, is_flag)),
-    BEAT: ("BEAT", (is_count, is_count)),
-    HEARD: ("HEARD", (is_count,)),
-    APPEND: ("APPEND", (is_count, is_count, is_count, is_count, _entries)),
-    APPENDED: ("APPENDED", (is_flag, _index, is_count)),
-    LEAD: ("LEAD", ()),
-    PAGE: ("PAGE", (is_count, is_count, is_count, is_count, _rows, _changes)),
-    PAGE_TAKEN: ("PAGE_TAKEN", (is_count,)),
+    ASK: ("REQUEST_VOTE", (is_flag, is_count, is_count, is_flag)),
+    GIVEN: ("VOTE_RESPONSE", (is_flag, is_flag)),
+    BEAT: ("HEARTBEAT", (is_count, is_count)),
+    HEARD: ("HEARTBEAT_RESPONSE", (is_count,)),
+    APPEND: ("APPEND_ENTRIES", (is_count, is_count, is_count, is_count, _entries)),
+    APPENDED: ("APPEND_ENTRIES_RESPONSE", (is_flag, _index, is_count)),
+    LEAD: ("TIMEOUT_NOW", ()),
+    PAGE: ("INSTALL_SNAPSHOT", (is_count, is_count, is_count, is_count, _rows, _changes)),
+    PAGE_TAKEN: ("INSTALL_SNAPSHOT_RESPONSE", (is_count,)),
 }
 
 
 def pack_voter_message(message: VoterMessage) -> bytes:
-    """Return the one frame of a message."""
-    head = (message.sender, message.address, message.to, message.clusters)
-    return packb((VERSION, *head, message.term, message.kind, *message.fields))
+    """Serialize a message into one frame."""
+    header = (message.sender, message.address, message.to, message.clusters)
+    return packb((VERSION, *header, message.term, message.kind, *message.fields))
 
 
 def unpack_voter_message(frame: bytes) -> VoterMessage:
-    """Return what pack_voter_message() has packed.
+    """Parse and validate a frame.
 
     Raises:
-        RemoteProtocolError: the bytes are no such message of this version.
+        RemoteProtocolError: the frame is not a Raft message of this version.
     """
-    found = unpack_plain(frame)
-    if type(found) is not list or len(found) < 7 or found[0] != VERSION:
+    array = unpack_plain(frame)
+    if type(array) is not list or len(array) < 7 or array[0] != VERSION:
         raise RemoteProtocolError(
-            f"not a message to a voter of version {VERSION}; let all nodes run one release"
+            f"not a Raft message of version {VERSION}; run the same release on all nodes"
         )
-    sender, address, to, clusters, term, kind, *fields = found[1:]
+    sender, address, to, cluster_ids, term, kind, *fields = array[1:]
     if type(address) is not str or not is_count(term) or type(kind) is not int:
-        raise RemoteProtocolError("a message to a voter with a malformed head")
-    if type(clusters) is not list:
-        raise RemoteProtocolError("a message to a voter with malformed clusters")
-    for voter in (sender, to, *clusters):
+        raise RemoteProtocolError("a Raft message with a malformed header")
+    if type(cluster_ids) is not list:
+        raise RemoteProtocolError("a Raft message with malformed cluster ids")
+    for voter in (sender, to, *cluster_ids):
         if type(voter) is not bytes or len(voter) != VOTER_ID_BYTES:
-            raise RemoteProtocolError("a message to or from no voter")
+            raise RemoteProtocolError("a Raft message with an invalid voter id")
     name, checks = _FIELDS.get(kind, ("", ()))
     if not name or len(fields) != len(checks):
-        raise RemoteProtocolError(f"a message to a voter of kind {kind} and {len(fields)} fields")
-    for place, field in enumerate(fields):
-        if not checks[place](field):
-            raise RemoteProtocolError(f"{name} with a malformed field {place}")
-    return VoterMessage(sender, address, to, term, kind, fields, tuple(clusters))
+        raise RemoteProtocolError(
+            f"an invalid Raft message of kind {kind} with {len(fields)} fields"
+        )
+    for position, field in enumerate(fields):
+        if not checks[position](field):
+            raise RemoteProtocolError(f"{name} with a malformed field {position}")
+    return VoterMessage(sender, address, to, term, kind, fields, tuple(cluster_ids))

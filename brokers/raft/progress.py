@@ -1,8 +1,7 @@
-"""What the leader knows of each other voter: what it has, and when it has answered.
+"""The leader's replication state for each follower.
 
-What    A follower is sent entries as they come, each once; what is not acknowledged in time is sent
-        again. One that lacks what is not in memory any more needs a copy of the tables.
-Never   sends anything.
+Replication is pipelined: the leader sends each new entry once without waiting, and retransmits the
+entries that are not acknowledged in time. A follower that lacks compacted entries needs a snapshot.
 """
 
 from __future__ import annotations
@@ -13,15 +12,16 @@ from zray._records import define
 
 RESEND_S = 0.4
 RESEND_BYTES_PER_S = 16 << 20
-"""A large entry is given so much longer."""
+"""The assumed throughput, which extends the retransmission timeout of large messages."""
 
 
 @define
 class Follower:
-    """One of them.
+    """The replication state of one follower.
 
-    `has` is the index up to which its log is the leader's, `sent` up to which it was sent entries,
-    `round` the last round that it has answered.
+    `match_index` is the index up to which the follower's log matches the leader's. `sent_index` is
+    the last index that was sent (Raft's nextIndex - 1). `read_round` is the last ReadIndex round
+    that the follower has acknowledged.
     """
 
     sent: int
@@ -29,28 +29,28 @@ class Follower:
     has: int = 0
     round: int = 0
     is_known: bool = False
-    """Whether it has said what it has."""
+    """Whether the follower has confirmed `match_index`. Until then the leader probes for it."""
     resend_at: float = 0.0
     needs_copy: bool = False
     is_disconnected: bool = False
-    """Whether its connection has ended since its last answer."""
+    """Whether the follower's connection has closed since its last response."""
 
     def was_sent(self, index: int, nbytes: int, now: float) -> None:
-        """Entries up to this one are on their way."""
+        """Record that entries up to `index` are in flight, and set the retransmission deadline."""
         self.sent = index
         self.resend_at = now + RESEND_S + nbytes / RESEND_BYTES_PER_S
 
-    def answered(self, has: int, round_: int, now: float) -> None:
-        """Its log is the leader's up to `has`."""
+    def answered(self, match_index: int, read_round: int, now: float) -> None:
+        """Record that the follower's log matches the leader's up to `match_index`."""
         self.is_known = True
         self.needs_copy = False
-        self.has = max(self.has, has)
+        self.has = max(self.has, match_index)
         self.sent = max(self.sent, self.has)
-        self.round = max(self.round, round_)
+        self.round = max(self.round, read_round)
         self.heard_at = now
 
 
 def majority_value(values: Iterable[float]) -> float:
-    """Return the highest value that a majority has reached, of one for each voter."""
+    """Return the highest value that a quorum has reached, given one value per voter."""
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) // 2]

@@ -1,23 +1,22 @@
-"""What is kept on disk: LMDB environments, and ledgers that only grow at their end.
+"""On-disk storage: the GCS tables in LMDB, their write-ahead log, and the lineage logs.
 
-What    One place for durability, damage, full disks and format numbers. Nothing else imports lmdb.
-Never   knows what a record means; is used in a forked child.
+This package handles durability, corruption, full disks and file formats, and is the only one that
+imports lmdb. It treats values as opaque bytes. A forked child must not use it.
 
 Files (P = pure state machine, S = does I/O):
-
-    store.py          P  the interface: entries, writes, changes; State, Writable, Store
-    write_batch.py    P  writes that are not committed yet, read through to the store
-    memory_store.py   P  a store that ends with its process
-    lmdb_store.py     S  LmdbStore: a store on one LMDB environment
-    watch_history.py  P  recent changes in memory, and the watches on them
-    wal_records.py    P  the records of a log, and what is missing between them
-    wal.py            S  the log of the GCS: entries in files that are made ahead
-    wal_store.py      S  LoggedStore: the GCS's tables behind its log
-    voter_id.py       S  which voter a directory is
-    write_behind.py   S  a store whose disk may be full: what it does not take waits in memory
-    lineage_log.py    S  records, append-only, in segments with a byte cap
-    lmdb_env.py       S  one LMDB directory: lock, fork guard, durability, typed errors
-    checkpoint.py     S  the state that a power loss leaves
-    fsync_thread.py   S  syncs once a second
-    recovery.py       S  what is damaged is set aside, and salvage.py copies what can be read of it
+    store.py          P  the interface of a store: entries, writes, changes and watches
+    write_batch.py    P  uncommitted writes, with reads that fall through to the store
+    memory_store.py   P  a store that lives only in memory
+    lmdb_store.py     S  a store on one LMDB environment
+    watch_history.py  P  the recent changes in memory, from which watches are served
+    wal_records.py    P  the record format of the write-ahead log, and the detection of gaps
+    wal.py            S  the write-ahead log, in preallocated files
+    wal_store.py      S  the GCS's store: a write-ahead log in front of LMDB
+    voter_id.py       S  the Raft member id that is stored with the tables
+    write_behind.py   S  buffers commits in memory while the disk is full
+    lineage_log.py    S  an append-only log of records, in segments with a size limit
+    lmdb_env.py       S  one LMDB directory: its lock, fork guard, durability and errors
+    checkpoint.py     S  keeps one LMDB state intact across a power loss
+    fsync_thread.py   S  syncs files once a second in the background
+    recovery.py       S  sets a damaged directory aside and runs salvage.py to copy its intact part
 """

@@ -1,12 +1,13 @@
-"""What a power loss leaves of an LMDB file that is not synced at each commit.
+"""Keeps one consistent state of an LMDB file on disk without syncing every commit.
 
-What    LMDB never writes over a page that the last state needs, nor over one that an open reader
-        sees. So a state whose pages are all on disk stays whole there for as long as a reader of it
-        is open, whatever is written after it and in which order the disk takes that. What LMDB does
-        write over is the page that says where a state begins: of that one there is a copy.
-Never   keeps two states longer than a sync takes; touches a file that is open, but to read it.
-Source  format 1 of LMDB (0.9): mdb.c, MDB_meta. Its first two pages say where the two last states
-        begin, in turns.
+LMDB never overwrites a page that the latest state or an open reader needs. A synced state therefore
+stays intact on disk while a reader of it is open, in whatever order later writes reach the disk.
+The exception is the meta page, which points to the state's root. A checkpoint is thus an open
+reader plus a copy of its meta page, and recovery after a power loss writes that copy back. Two
+states are pinned only for the duration of a sync.
+
+The offsets are those of LMDB's format 1 (0.9: mdb.c, MDB_meta), whose first two pages are the meta
+pages of the last two states.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from zray.host.fsync import sync_folder
 
 _COPY = "synced"
 _HEAD = struct.Struct("=II")
-"""Of the copy: crc32 of the rest, and the page's size."""
+"""The header of the copy: the page's crc32 and its size."""
 
 _MAGIC = struct.pack("=I", 0xBEEFC0DE)
 _MAGIC_AT = 16
@@ -33,11 +34,7 @@ _STEP_BYTES = 1 << 20
 
 
 class Checkpoint:
-    """The last state of one LMDB directory that is certainly on disk.
-
-    Args:
-        path: the directory.
-    """
+    """The last state of one LMDB directory that is certainly on disk."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -45,26 +42,27 @@ class Checkpoint:
         self._next: lmdb.Transaction[bytes] | None = None
         self._copy = b""
         self.is_doubtful = False
-        """A sync has failed: the kernel may take for written what never came to the disk."""
+        """Whether a sync has failed. The kernel may then treat pages as clean that never reached
+        the disk."""
 
     @property
     def exists(self) -> bool:
-        """Whether there is a state that restore() would go back to."""
+        """Whether there is a saved state for restore()."""
         return (self._path / _COPY).exists()
 
     def forget(self) -> None:
-        """There is no such state any more."""
+        """Delete the saved state."""
         (self._path / _COPY).unlink(missing_ok=True)
 
     def begin(self, environment: lmdb.Environment) -> bool:
-        """Hold the state as it is now; False where it is the one that is kept already.
+        """Pin the current state. Return False if it is the one that is already saved.
 
         Raises:
-            lmdb.Error, OSError: it can't be held; the one before stays.
+            lmdb.Error, OSError: the state can't be pinned. The previous checkpoint stays valid.
         """
         self._drop_next()
         page_bytes = environment.stat()["psize"]
-        # While it is our turn to write nobody else commits: all three see one state.
+        # The write transaction blocks other commits, so the steps below all see the same state.
         writer = environment.begin(write=True)
         try:
             state = environment.begin()
@@ -82,29 +80,29 @@ class Checkpoint:
         return True
 
     def keep(self) -> None:
-        """All that begin() saw is on disk: from now on restore() goes back to it.
+        """Make the state that begin() pinned the checkpoint. The caller must have synced it.
 
         Raises:
-            OSError: that can't be written down; the state before stays.
+            OSError: the meta page can't be saved. The previous checkpoint stays valid.
         """
-        fresh = self._path / f"{_COPY}.new"
-        descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        temporary = self._path / f"{_COPY}.new"
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
             if os.write(descriptor, self._copy) < len(self._copy):
-                raise OSError(f"{fresh} could be written in part only")
+                raise OSError(f"{temporary} was only partly written")
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
-        fresh.replace(self._path / _COPY)
+        temporary.replace(self._path / _COPY)
         sync_folder(self._path)
         if self._kept is None:  # The directory itself may be new.
             sync_folder(self._path.parent)
-        before, self._kept, self._next = self._kept, self._next, None
-        if before is not None:
-            before.abort()
+        previous, self._kept, self._next = self._kept, self._next, None
+        if previous is not None:
+            previous.abort()
 
     def restore(self) -> bool:
-        """Take a file that is not open back to its checkpoint; False where it has none."""
+        """Roll a closed LMDB file back to its checkpoint. Return False if it has no valid one."""
         try:
             copy = (self._path / _COPY).read_bytes()
             checksum, page_bytes = _HEAD.unpack_from(copy)
@@ -129,27 +127,27 @@ class Checkpoint:
             self._next = None
 
     def close(self) -> None:
-        """Let go of the states, before LMDB closes; the copy stays."""
+        """Release the pinned states before LMDB closes. The saved meta page stays."""
         self._drop_next()
         if self._kept is not None:
             self._kept.abort()
             self._kept = None
 
 
-def _page_of(path: Path, state: int, page_bytes: int) -> bytes:
-    """Return the page that says where a state begins."""
+def _page_of(path: Path, txn_id: int, page_bytes: int) -> bytes:
+    """Return the meta page of the state with this transaction id."""
     with path.open("rb") as file:
         for _ in range(2):
             page = file.read(page_bytes)
             has_magic = page[_MAGIC_AT : _MAGIC_AT + len(_MAGIC)] == _MAGIC
-            if has_magic and _U64.unpack_from(page, _STATE_AT)[0] == state:
+            if has_magic and _U64.unpack_from(page, _STATE_AT)[0] == txn_id:
                 return page
-    raise OSError(f"{path} has no page of its state {state}")
+    raise OSError(f"{path} has no meta page for transaction {txn_id}")
 
 
 def _write_again(path: Path) -> None:
-    """Make every page of a file one that the next sync brings to disk; nobody else writes."""
+    """Rewrite every page, so that the next sync writes it. The file must have no other writer."""
     with path.open("r+b", buffering=0) as file:
-        at = 0
-        while part := os.pread(file.fileno(), _STEP_BYTES, at):
-            at += os.pwrite(file.fileno(), part, at)
+        offset = 0
+        while part := os.pread(file.fileno(), _STEP_BYTES, offset):
+            offset += os.pwrite(file.fileno(), part, offset)

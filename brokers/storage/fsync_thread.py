@@ -1,9 +1,4 @@
-"""A thread that brings files to disk once a second, so that whoever serves never waits for it.
-
-What    Syncing calls what it is given, again and again; what fails is told of once, until it has
-        succeeded again.
-Never   outlives close(), unless the disk does not let it go.
-"""
+"""A thread that syncs files once a second, so that the event loop never waits for the disk."""
 
 from __future__ import annotations
 
@@ -16,11 +11,11 @@ _PATIENCE_S = 3.0
 
 
 class Syncing:
-    """See the module's docstring.
+    """Calls sync functions periodically. It logs each failure once, and the recovery from it.
 
     Args:
-        syncs: what to call; each may wait for the disk, and raise GcsError.
-        every_s: seconds between two rounds.
+        syncs: the functions to call. Each may block on the disk and raise GcsError.
+        every_s: the seconds between two rounds.
     """
 
     def __init__(self, *syncs: Callable[[], None], every_s: float = 1.0) -> None:
@@ -39,13 +34,25 @@ class Syncing:
                 except GcsError as error:
                     if self._failing.get(sync) != str(error):
                         self._failing[sync] = str(error)
-                        print(f"a power loss would cost what is written now: {error}", flush=True)
+                        print(
+                            (
+                                "a power loss would now lose recent writes, because syncing fails:"
+                                f" {error}"
+                            ),
+                            flush=True,
+                        )
                 else:
                     if self._failing.pop(sync, None) is not None:
-                        print("a power loss costs a second again, at the most", flush=True)
+                        print(
+                            (
+                                "syncing works again: a power loss would lose at most a second of"
+                                " writes"
+                            ),
+                            flush=True,
+                        )
 
     def close(self) -> bool:
-        """End; False where it hangs in the disk, and what it syncs must not be closed."""
+        """Stop the thread. Return False if it hangs in the disk; its files must then stay open."""
         self._ended.set()
         self._thread.join(_PATIENCE_S)
         return not self._thread.is_alive()

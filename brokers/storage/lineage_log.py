@@ -1,11 +1,8 @@
-"""The lineage ledger of one node: which task made which object.
+"""An append-only log for lineage, the record of which task created which object.
 
-What    Records (task specs, packed by whoever submits them) in the order they came, numbered
-        from 0 on. append() only queues; flush() writes what is queued as one blob with a crc32.
-        Blobs lie in segments, one directory each; when the ledger has more bytes than its cap,
-        whole segments are dropped, the oldest first, and statistics() says so.
-Never   looks into a record, reads a clock, or is used by a forked child.
-Spec    docs/explanation/architecture.md, "The GCS and lineage".
+Records are opaque bytes, numbered from 0 in order of arrival. append() only queues them, and
+flush() writes them as blobs with a crc32. The blobs are stored in segments, one LMDB directory
+each. If the log exceeds its size limit, it drops whole segments, the oldest first.
 """
 
 from __future__ import annotations
@@ -28,7 +25,8 @@ from zray.errors import GcsError, GcsUnavailableError
 from .lmdb_env import DirectoryLock, Durability, LmdbEnvironment, translated
 from .recovery import set_aside
 
-# crc32 of the rest, number of records; then the length of each record, then the records
+# A blob is this header (the crc32 of the rest, the number of records), the length of each record,
+# and the records.
 _HEAD = struct.Struct(">II")
 _POSITION = struct.Struct(">Q")
 _PAGE_BYTES = 4096
@@ -36,10 +34,10 @@ _PAGE_BYTES = 4096
 
 @frozen
 class LedgerStatistics:
-    """Snapshot of a ledger; sizes in bytes.
+    """The counters of a lineage log. Sizes are in bytes.
 
-    `first_position` is the oldest record that is kept. `dropped_records` are those the cap cost,
-    `damaged_blobs` those whose checksum failed when they were read.
+    `first_position` is the oldest retained record. `dropped_records` counts the records lost to the
+    size limit, and `damaged_blobs` the blobs that failed their checksum when read.
     """
 
     first_position: int
@@ -56,7 +54,7 @@ class LedgerStatistics:
 
 @define
 class _Segment:
-    """One directory, and the position of its first record."""
+    """One LMDB directory, and the position of its first record."""
 
     first: int
     environment: LmdbEnvironment
@@ -64,7 +62,7 @@ class _Segment:
 
 
 def pack_blob(records: Sequence[bytes]) -> bytearray:
-    """Return the blob of some records."""
+    """Serialize records into one blob."""
     count = len(records)
     # The checksum is filled in afterwards: a second join would copy every byte once more.
     blob = bytearray().join(
@@ -75,13 +73,13 @@ def pack_blob(records: Sequence[bytes]) -> bytearray:
 
 
 def record_count(blob: bytes) -> int:
-    """Return how many records a blob says it has."""
+    """Return the number of records that a blob's header states."""
     _checksum, count = _HEAD.unpack_from(blob)
     return int(count)
 
 
 def unpack_blob(blob: bytes) -> list[bytes] | None:
-    """Return the records of a blob, or None if it is not what was written."""
+    """Return the records of a blob, or None if it fails its checksum."""
     if len(blob) < _HEAD.size:
         return None
     checksum, count = _HEAD.unpack_from(blob)
@@ -93,26 +91,25 @@ def unpack_blob(blob: bytes) -> list[bytes] | None:
 
 
 class Ledger:
-    """Append-only records of one node.
+    """An append-only log of records with a size limit.
 
     Args:
-        path: directory of the ledger, made if need be; one process at a time may open it.
-        max_bytes: cap of what is kept on disk; beyond it the oldest segment is dropped.
-        segment_bytes: size at which a segment is closed; an eighth of the cap unless given, 64 MiB
-            at most.
-        pending_bytes_max: append() flushes by itself before more than this is queued.
-        durability: "process": what was flushed survives kill -9 of this process, and is thrown away
-            at the next opening if the machine went down meanwhile. "disk": a flush waits for the
-            disk.
+        path: the log's directory, which is created if necessary. Only one process may open it.
+        max_bytes: the size limit on disk. Beyond it the oldest segment is dropped.
+        segment_bytes: the size at which a segment is closed. The default is an eighth of the limit,
+            and at most 64 MiB.
+        pending_bytes_max: append() flushes before the queue would exceed this size.
+        durability: with "process", flushed records survive kill -9, but are discarded on the next
+            open if the machine went down. With "disk", a flush waits for the disk.
 
     Raises:
-        GcsUnavailableError: another process holds the directory, or it cannot be written.
-        GcsError: the sizes contradict each other.
+        GcsUnavailableError: another process holds the directory, or it can't be written.
+        GcsError: the sizes are inconsistent.
     """
 
     RECORD_BYTES_MAX: ClassVar[int] = 64 << 20
-    # Below malloc's 128 KiB threshold for a mapping of its own: blobs of 1 MiB cost page faults
-    # at every flush, 15 us for 10 KB instead of 6.
+    # This stays below malloc's mmap threshold of 128 KiB. Blobs of 1 MiB cause page faults at every
+    # flush, which then takes 15 us per 10 KB instead of 6.
     _BLOB_BYTES: ClassVar[int] = 96 << 10
     _BLOB_RECORDS_MAX: ClassVar[int] = 1 << 16
     _READ_BYTES: ClassVar[int] = 4 << 20
@@ -129,8 +126,9 @@ class Ledger:
         self._segment_bytes = segment_bytes or min(max_bytes // 8, 64 << 20)
         if self._segment_bytes < 16 * _PAGE_BYTES or max_bytes < 2 * self._segment_bytes:
             raise GcsError(
-                f"a ledger of {max_bytes} bytes in segments of {self._segment_bytes} is refused: "
-                "a segment has 64 KiB or more, and the ledger at least two of them"
+                f"a lineage log of {max_bytes} bytes in segments of {self._segment_bytes}"
+                " is refused: a segment has 64 KiB or more, and the log at least two of"
+                " them"
             )
         self._path = Path(path)
         self._max_bytes = max_bytes
@@ -143,7 +141,7 @@ class Ledger:
         self._dropped_records = 0
         self._damaged: set[int] = set()
         self._begins_segment = False
-        """There is a gap before what is written next."""
+        """Whether positions were skipped, so that the next write must start a new segment."""
         self._segments: list[_Segment] = []
         self._queue_lock = threading.Lock()
         self._disk_lock = threading.Lock()
@@ -158,19 +156,19 @@ class Ledger:
     # ------------------------------------------------------------------------------------ writing
 
     def append(self, records: Sequence[bytes]) -> int:
-        """Queue records and return the position of the first; the others follow it.
+        """Queue records and return the position of the first. The others follow consecutively.
 
-        They are safe from a crash of this process once flush() has returned.
+        They survive a crash of this process once flush() has returned.
 
         Raises:
-            GcsError: a record has more than RECORD_BYTES_MAX bytes.
-            GcsUnavailableError: the queue is full and cannot be written; nothing was queued.
+            GcsError: a record is larger than RECORD_BYTES_MAX.
+            GcsUnavailableError: the queue is full and can't be flushed. Nothing was queued.
         """
         size = sum(map(len, records))
         if size > self.RECORD_BYTES_MAX and max(map(len, records)) > self.RECORD_BYTES_MAX:
             raise GcsError(
-                f"a ledger record of more than {self.RECORD_BYTES_MAX} bytes is refused: put large "
-                "arguments into the object store"
+                f"a lineage record of more than {self.RECORD_BYTES_MAX} bytes is refused:"
+                " put large arguments into the object store"
             )
         if self._pending and self._pending_bytes + size > self._pending_bytes_max:
             self.flush()
@@ -182,10 +180,10 @@ class Ledger:
         return position
 
     def flush(self) -> int:
-        """Write all that is queued and return the position below which everything is written.
+        """Write the queued records, and return the position after the last written one.
 
         Raises:
-            GcsUnavailableError: the disk is full or broken; what was queued stays queued.
+            GcsUnavailableError: the disk is full or broken. The unwritten records stay queued.
         """
         if not self._pending:
             return self._flushed
@@ -208,7 +206,7 @@ class Ledger:
             return self._flushed
 
     def _write(self, records: list[bytes]) -> int:
-        """Commit as many of the records as the segment takes; return how many."""
+        """Commit as many of the records as fit into the segment, and return their number."""
         segment = self._segments[-1] if self._segments else None
         if segment is None or segment.stored_bytes >= self._segment_bytes or self._begins_segment:
             segment = self._open_segment(self._flushed)
@@ -224,11 +222,11 @@ class Ledger:
                     if not txn.put(key, blob, append=True):
                         raise GcsError(f"{self._path} is not in order: a key lies beyond its end")
                     written += count
-                    # LMDB gives whole pages to a blob with its 16-byte head.
+                    # LMDB allocates whole pages for a blob and its 16-byte header.
                     stored_bytes += -(-(len(blob) + 16) // _PAGE_BYTES) * _PAGE_BYTES
         except lmdb.Error as error:
             raise translated(error, segment.environment.path) from error
-        # What the cap bounds is the disk: LMDB's own pages are a third of a small segment.
+        # The limit applies to the file's size: LMDB's own pages are a third of a small segment.
         segment.stored_bytes = (segment.environment.path / "data.mdb").stat().st_size
         return written
 
@@ -243,9 +241,9 @@ class Ledger:
         return stop - start
 
     def release(self, before: int) -> None:
-        """Give up records before a position that nobody needs any more.
+        """Delete the segments that lie entirely before this position.
 
-        Space is freed a whole segment at a time, without counting as dropped.
+        Their records do not count as dropped, because the caller no longer needs them.
         """
         with self._disk_lock:
             while len(self._segments) > 1 and self._segments[1].first <= before:
@@ -271,14 +269,14 @@ class Ledger:
         environment = LmdbEnvironment(
             self._path / f"segment-{first:020d}",
             durability=self._durability,
-            # One record may overshoot the segment's size; the map must still take it.
+            # One record may overshoot the segment's size, and must still fit into the map.
             map_bytes=2 * self._segment_bytes + 2 * self.RECORD_BYTES_MAX,
             lock=self._directory_lock,
         )
         return _Segment(first, environment)
 
     def _recover(self) -> int:
-        """Open the segments that are there and return the position after the last good record."""
+        """Open the existing segments, and return the position after the last intact record."""
         position = 0
         paths = sorted(self._path.glob("segment-" + "[0-9]" * 20))
         for index, path in enumerate(paths):
@@ -288,19 +286,19 @@ class Ledger:
             except GcsUnavailableError:
                 raise
             except GcsError as error:
-                # Lineage is worth having, not worth refusing to start for: losing a segment
-                # means only that results from it can't be recomputed.
+                # A damaged segment must not prevent the start. Losing it means only that its
+                # results can't be reconstructed.
                 set_aside(path, error)
                 self._dropped_segments += 1
                 if index + 1 < len(paths):
-                    following = int(paths[index + 1].name.removeprefix("segment-"))
-                    self._dropped_records += following - first
+                    next_first = int(paths[index + 1].name.removeprefix("segment-"))
+                    self._dropped_records += next_first - first
                 position = max(position, first + self._BLOB_RECORDS_MAX)
                 continue
             segment.stored_bytes = (path / "data.mdb").stat().st_size
             end = self._end_of(segment)
             if end == first and index + 1 < len(paths):
-                # Its file was gone: the process was killed while it dropped this segment.
+                # The segment is empty, because the process was killed while deleting it.
                 self._remove(segment)
                 continue
             self._segments.append(segment)
@@ -308,7 +306,7 @@ class Ledger:
         return position
 
     def _end_of(self, segment: _Segment) -> int:
-        """Cut damaged blobs off a segment's end and return the position after the last good one."""
+        """Truncate damaged blobs from a segment's end, and return the next free position."""
         end = segment.first
         try:
             with segment.environment.environment().begin(write=True) as txn:
@@ -320,8 +318,8 @@ class Ledger:
                         return max(end, first + len(records))
                     cursor.delete()
                     self._damaged.add(first)
-                    # Positions that were given away must not name other records later, and how
-                    # many there were is among what is damaged.
+                    # Positions must never be reused. The blob's record count is unreliable, so skip
+                    # the maximum.
                     end = max(end, first + self._BLOB_RECORDS_MAX)
         except lmdb.Error as error:
             raise translated(error, segment.environment.path) from error
@@ -330,9 +328,9 @@ class Ledger:
     # ------------------------------------------------------------------------------------ reading
 
     def scan(self, from_position: int = 0) -> Iterator[tuple[int, bytes]]:
-        """Yield (position, record) from a position on, flushing first.
+        """Flush, and yield (position, record) from a position on.
 
-        A gap between two positions means that what lay there was dropped or is damaged.
+        A gap between two positions means that the records were dropped or are damaged.
         """
         self.flush()
         key, blobs = from_position, self._read_blobs(from_position, floor=True)
@@ -348,38 +346,37 @@ class Ledger:
             blobs = self._read_blobs(key + 1, floor=False)
 
     def read_blobs(self, position: int) -> list[tuple[int, bytes]]:
-        """Return some blobs that are written, as they lie on disk, from the one of a position on.
+        """Return some flushed blobs, starting with the one that contains this position.
 
-        unpack_blob() takes them apart; each is (position of its first record, blob).
+        Each item is (position of the first record, blob). unpack_blob() parses a blob.
         """
         return self._read_blobs(position, floor=True)
 
     def blobs_behind(self, position: int) -> list[tuple[int, bytes]]:
-        """Do the same with those that begin at a position or behind it; empty: there are none."""
+        """Like read_blobs(), but return only blobs that start at or after this position."""
         return self._read_blobs(position, floor=False)
 
     @property
     def first_position(self) -> int:
-        """The oldest record that is kept on disk."""
+        """The position of the oldest record on disk."""
         return self._segments[0].first if self._segments else self._flushed
 
     @property
     def cut_position(self) -> int:
-        """What lies before this goes soon, by the cap: there is room for two more segments."""
+        """The position below which records will soon be dropped, or 0 if two more segments fit."""
         segments, stored_bytes = self._segments, sum(each.stored_bytes for each in self._segments)
         is_near = len(segments) > 1 and stored_bytes + 2 * self._segment_bytes > self._max_bytes
         return segments[1].first if is_near else 0
 
     @property
     def next_position(self) -> int:
-        """Where the next record will be."""
         return self._next
 
     def skip_to(self, position: int) -> None:
-        """Number on from a later position: what lies before it is nowhere to be had.
+        """Continue at a later position, leaving a gap.
 
         Raises:
-            GcsError: records have that position already.
+            GcsError: the position is already in use.
         """
         self.flush()
         if position < self._next:
@@ -390,15 +387,15 @@ class Ledger:
                 self._begins_segment = True
 
     def read(self, position: int) -> bytes | None:
-        """Return one record, or None where it was dropped, is damaged or was never written."""
-        found, record = next(self.scan(position), (-1, None))
-        return record if found == position else None
+        """Return one record, or None if it was dropped, is damaged or was never written."""
+        actual_position, record = next(self.scan(position), (-1, None))
+        return record if actual_position == position else None
 
     def _read_blobs(self, position: int, *, floor: bool) -> list[tuple[int, bytes]]:
-        """Return some blobs from a position on; with `floor` begin with the one that holds it.
+        """Return some blobs from a position on. With `floor`, start with the one that contains it.
 
-        Each call has a read transaction of its own: one that stays open while a caller thinks
-        would keep LMDB from reusing pages, and break when its segment is dropped.
+        Each call uses its own read transaction. One that stayed open between calls would keep LMDB
+        from reusing pages, and would break when its segment is dropped.
         """
         with self._disk_lock:
             firsts = [segment.first for segment in self._segments]
@@ -413,35 +410,34 @@ class Ledger:
     ) -> list[tuple[int, bytes]]:
         blobs: list[tuple[int, bytes]] = []
         size = 0
-        wanted = _POSITION.pack(position)
+        target = _POSITION.pack(position)
         try:
             with segment.environment.environment().begin() as txn:
                 cursor = txn.cursor()
-                there = cursor.set_range(wanted)
-                if floor and (not there or cursor.key() != wanted):
-                    # At the segment's end set_range leaves no place to step back from.
-                    before = cursor.prev() if there else cursor.last()
-                    there = before or cursor.first()
-                while there and size < self._READ_BYTES:
+                is_positioned = cursor.set_range(target)
+                if floor and (not is_positioned or cursor.key() != target):
+                    # If set_range() ran past the end, the cursor has no position to step back from.
+                    has_previous = cursor.prev() if is_positioned else cursor.last()
+                    is_positioned = has_previous or cursor.first()
+                while is_positioned and size < self._READ_BYTES:
                     key, blob = cursor.item()
                     blobs.append((int.from_bytes(key, "big"), blob))
                     size += len(blob)
-                    there = cursor.next()
+                    is_positioned = cursor.next()
         except lmdb.Error as error:
             raise translated(error, segment.environment.path) from error
         return blobs
 
-    # ------------------------------------------------------------------------------------ service
+    # -- maintenance -----------------------------------------------------------------------------
 
     def sync(self) -> None:
-        """Wait until everything flushed is on disk; not for a busy thread."""
+        """Block until all flushed records are on disk."""
         with self._disk_lock:
             environments = [segment.environment for segment in self._segments[-2:]]
             for environment in environments:
                 environment.sync()
 
     def statistics(self) -> LedgerStatistics:
-        """Return a snapshot of the ledger's numbers."""
         with self._disk_lock, self._queue_lock:
             return LedgerStatistics(
                 first_position=self.first_position,
@@ -457,10 +453,10 @@ class Ledger:
             )
 
     def close(self, *, sync: bool = True) -> None:
-        """Flush, close and give the directory free.
+        """Flush, close and unlock the directory.
 
         Args:
-            sync: wait for the disk; without it a power loss soon after may cost the ledger.
+            sync: whether to wait for the disk. Otherwise a power loss soon after may lose the log.
         """
         if not self._segments and not self._pending:
             self._directory_lock.close()
@@ -473,7 +469,7 @@ class Ledger:
         self._directory_lock.close()
 
     def discard(self) -> None:
-        """Close, and remove all there is on disk."""
+        """Close the log and delete its files."""
         with self._disk_lock, self._queue_lock:
             self._pending, self._pending_bytes = [], 0
             for segment in self._segments:
@@ -483,9 +479,7 @@ class Ledger:
             shutil.rmtree(self._path, ignore_errors=True)
 
     def __enter__(self) -> Self:
-        """Return the ledger itself."""
         return self
 
     def __exit__(self, *exception: object) -> None:
-        """Close the ledger."""
         self.close()

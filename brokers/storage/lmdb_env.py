@@ -1,10 +1,10 @@
-"""One LMDB directory: exclusive, guarded against fork, with typed errors.
+"""One LMDB directory, with an exclusive lock, a fork guard and typed errors.
 
-What    What the store, the ledger and the event ring have in common: a lock file that names
-        its holder, the flags LMDB is opened with, the way back to what was on disk before a power
-        loss, and the translation of LMDB's errors into zray's.
-Never   knows what is stored; leaves a read transaction open beyond the next checkpoint (an open
-        one keeps every page that is replaced meanwhile from being reused, and the file grows).
+The store, the lineage log and the event ring share this code: the lock file that names its holder,
+LMDB's flags, recovery after a power loss, and the translation of LMDB's errors.
+
+No read transaction may stay open beyond the next checkpoint. It would keep LMDB from reusing the
+pages that are replaced meanwhile, and the file would grow.
 """
 
 from __future__ import annotations
@@ -29,24 +29,26 @@ from .store import DamagedError
 Durability = Literal["process", "disk"]
 
 StoreError = lmdb.Error
-"""Whatever LMDB raises, for who makes it one of zray's with translated()."""
+"""The base class of LMDB's errors, for callers of translate_error()."""
 
 MAP_BYTES = 64 << 30
-"""Address space, not disk or memory: large enough that a store is never resized in service."""
+"""The size of the map, which costs only address space. It is so large that a store never needs
+resizing."""
 
 _MAP_SHARE = 10
-"""Where a process may map only so much (ulimit -v), a store takes this part of it."""
+"""Under a limit on the address space (ulimit -v), a store maps at most 1/_MAP_SHARE of it."""
 
 _LOCK_FILE_BYTES = 8192
-"""Of LMDB's lock.mdb, with its 126 readers."""
+"""The size of LMDB's lock.mdb, which has 126 reader slots."""
 
 _UNSYNCED = "unsynced"
 LOG_FOLDER = _UNSYNCED
-"""The log of a store, while something may be there alone. A release that has no logs looks for a
-file of this name, finds this, and refuses the whole: it would lose what is in the log."""
+"""The directory of the write-ahead log. It deliberately has the name of the marker file: an older
+release without a log finds a directory there and refuses to open the store, instead of losing the
+logged changes."""
 
 _DISTRUSTED = "damaged"
-"""Says what was found damaged while the directory was in use, to who opens it next."""
+"""The marker file that tells the next process about corruption that was found at run time."""
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
@@ -60,7 +62,7 @@ _DAMAGED = (
 
 
 def translated(error: lmdb.Error, path: Path) -> GcsError:
-    """Return zray's error for one of LMDB's, saying what to do about it."""
+    """Convert an LMDB error into a zray error that says what to do."""
     if isinstance(error, lmdb.MapFullError):
         return GcsUnavailableError(
             f"{path} has reached its map size; nothing of the last change was written. Delete "
@@ -90,7 +92,7 @@ def translated(error: lmdb.Error, path: Path) -> GcsError:
 
 
 def damaged(path: Path, reason: str) -> DamagedError:
-    """Return the error for a directory whose content cannot be trusted."""
+    """Return the error for a directory whose content can't be trusted."""
     return DamagedError(
         f"{path} is damaged ({reason}). Start again: the directory is then set aside under another "
         "name, and what can be read of it is taken over"
@@ -98,11 +100,11 @@ def damaged(path: Path, reason: str) -> DamagedError:
 
 
 class DirectoryLock:
-    """Exclusive use of one directory by one process, until close() or its death.
+    """An exclusive lock on a directory, held until close() or the death of the process.
 
     Raises:
-        GcsUnavailableError: the directory cannot be made, or a process (this one included)
-            holds it; the message names its pid.
+        GcsUnavailableError: the directory can't be created, or a process (possibly this one) holds
+            the lock. The message names its pid.
     """
 
     def __init__(self, path: Path) -> None:
@@ -115,7 +117,7 @@ class DirectoryLock:
                 "write to, on a local disk"
             ) from error
         try:
-            # flock and not fcntl locks: those would not keep this process from opening it twice.
+            # Use flock, because fcntl locks would let this process lock the directory twice.
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             holder = os.read(fd, 32).decode("ascii", "replace").strip() or "unknown"
@@ -124,30 +126,30 @@ class DirectoryLock:
                 f"{path} is in use by the process with pid {holder}; stop that process, or give "
                 "this one a directory of its own"
             ) from error
-        with contextlib.suppress(OSError):  # A full disk: the lock holds, without a name.
+        with contextlib.suppress(OSError):  # On a full disk the lock works without the pid.
             os.pwrite(fd, b"%-20d\n" % os.getpid(), 0)
         self._fd: int | None = fd
         _open_locks.add(self)
 
     @property
     def inherited(self) -> bool:
-        """Whether this process got the lock's object by fork and not by taking the lock."""
+        """Whether this process is a forked child of the one that took the lock."""
         return self._fd == -1
 
     def close(self) -> None:
-        """Give the directory free."""
+        """Release the lock."""
         if self._fd is not None and self._fd >= 0:
             os.close(self._fd)
         self._fd = None
 
     def abandon(self) -> None:
-        """Drop the descriptor in a forked child; else the child would keep the lock alive."""
+        """Close the descriptor in a forked child, which would otherwise keep the lock held."""
         if self._fd is not None and self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
 
-# A hook for forked children can't be taken back, so there is one for the process, not one a lock.
+# A fork hook can't be unregistered, so all locks share one.
 _open_locks: weakref.WeakSet[DirectoryLock] = weakref.WeakSet()
 
 
@@ -163,19 +165,18 @@ class LmdbEnvironment:
     """An open LMDB directory.
 
     Args:
-        path: the directory; it is made if need be. Not on NFS.
-        durability: "disk" waits for the disk at each commit. "process" does not: what was
-            committed survives the death of this process at any moment, and a power loss only up
-            to the last sync().
-        map_bytes: bound of the file's size.
-        databases_max: bound of the number of named tables.
-        lock: the lock that already covers `path`; None: take one.
-        has_log: whoever opens it reads the log beside it, too.
+        path: the directory, which is created if necessary. It must not be on NFS.
+        durability: "disk" syncs every commit. With "process", commits survive the death of this
+            process, but a power loss only up to the last checkpoint().
+        map_bytes: the limit on the file's size.
+        databases_max: the limit on the number of named tables.
+        lock: a lock that already covers `path`, or None to take one.
+        has_log: whether the caller also reads the write-ahead log in this directory.
 
     Raises:
-        GcsUnavailableError: another process holds the directory, or it cannot be written.
-        DamagedError: its files are damaged, or may be: the machine went down before a sync(),
-            and there is no checkpoint().
+        GcsUnavailableError: another process holds the directory, or it can't be written.
+        DamagedError: the files are damaged, or may be, because the machine went down with unsynced
+            changes and no checkpoint.
     """
 
     def __init__(
@@ -195,7 +196,7 @@ class LmdbEnvironment:
         self._limits = map_bytes, databases_max
         self._checkpoint = Checkpoint(path)
         self.is_stuck = False
-        """LMDB refuses everything since one of its writes has failed, until reopen()."""
+        """Whether a failed write has made LMDB refuse every operation until reopen()."""
         try:
             path.mkdir(mode=0o700, exist_ok=True)
             if (path / _DISTRUSTED).exists():
@@ -212,7 +213,7 @@ class LmdbEnvironment:
                 self._mark_unsynced()
                 self._renew_checkpoint()
             elif durability == "disk":
-                # Commits are durable only if the directory is: it may be new, or renamed.
+                # Commits are durable only if the directory entry is, and it may be new or renamed.
                 sync_folder(path)
                 sync_folder(path.parent)
         except BaseException as error:
@@ -223,37 +224,43 @@ class LmdbEnvironment:
             raise
 
     def _mark_unsynced(self) -> None:
-        """Say since which start of the machine something may not be on disk.
+        """Write a marker with the current boot id, which says that data may be unsynced.
 
-        At once: half a mark names no start, and looks like one from before a power loss.
+        The write is atomic, because a partial marker would look like one from before a power loss.
         """
-        fresh = self.path / f"{_UNSYNCED}.new"
-        fresh.write_text(_boot_id())
-        fresh.replace(self.path / _UNSYNCED)
+        temporary = self.path / f"{_UNSYNCED}.new"
+        temporary.write_text(_boot_id())
+        temporary.replace(self.path / _UNSYNCED)
 
     def _return_after_power_loss(self) -> None:
-        """Without fsync a power loss may damage LMDB in ways that it does not notice itself."""
-        mark = self.path / _UNSYNCED
-        if not mark.is_file() or mark.read_text() == _boot_id():
+        """Roll back to the checkpoint after a power loss, whose damage LMDB might not detect."""
+        marker = self.path / _UNSYNCED
+        if not marker.is_file() or marker.read_text() == _boot_id():
             return
         if not self._checkpoint.restore():
             raise damaged(self.path, "the machine went down before its last changes were on disk")
-        print(f"{self.path} is as it was up to a second before the machine went down", flush=True)
+        print(
+            (
+                f"{self.path} was rolled back to its checkpoint from up to a second before the"
+                " machine went down"
+            ),
+            flush=True,
+        )
 
     def _renew_checkpoint(self) -> None:
-        """That of an earlier life holds no longer: what it needs is about to be written over."""
+        """Replace the previous process's checkpoint, whose pages no reader protects any more."""
         if not self._checkpoint.exists:
             return
         try:
             self.checkpoint()
         except GcsUnavailableError as error:
             self._checkpoint.forget()
-            print(f"{self.path} would not outlive a power loss now: {error}", flush=True)
+            print(f"{self.path} would not survive a power loss now: {error}", flush=True)
 
     def _reserve_lock_file(self) -> None:
-        """Make LMDB's table of readers as large as it will be, with memory or disk behind it.
+        """Preallocate LMDB's reader table.
 
-        LMDB makes a hole and maps it: where the disk is full, to touch that is a SIGBUS.
+        LMDB maps it as a sparse file, and touching a hole on a full disk raises SIGBUS.
         """
         descriptor = os.open(self.path / "lock.mdb", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -272,36 +279,36 @@ class LmdbEnvironment:
                 max_dbs=databases_max,
                 mode=0o600,
                 sync=self._durability == "disk",
-                # Format 1 on purpose: files of the newer format cannot be read by the older.
+                # Use format 1, because older LMDB versions can't read the newer format.
                 lib_version=0,
             )
         except lmdb.Error as error:
             raise translated(error, self.path) from error
         file_bytes = (self.path / "data.mdb").stat().st_size
         if file_bytes < (env.info()["last_pgno"] + 1) * env.stat()["psize"]:
-            # Reading beyond the end of the file through the map would end the process (SIGBUS).
+            # Reading past the end of the file through the map would raise SIGBUS.
             env.close()
             raise damaged(self.path, f"its file was cut to {file_bytes} bytes")
         env.reader_check()
         return env
 
     def failure(self, error: lmdb.Error) -> GcsError:
-        """Return zray's error for one of LMDB's, and remember whether it can go on."""
+        """Translate an LMDB error, and record whether the environment is stuck or damaged."""
         self.is_stuck = self.is_stuck or isinstance(error, lmdb.PanicError)
         if isinstance(error, _DAMAGED):
             return self.distrusted(str(error))
         return translated(error, self.path)
 
     def distrusted(self, reason: str) -> DamagedError:
-        """Return the error for something damaged, and see to it that the next life knows."""
-        with contextlib.suppress(OSError):  # Then it is found again.
+        """Mark the directory as damaged for the next process, and return the error to raise."""
+        with contextlib.suppress(OSError):  # Without the marker, the damage is detected again.
             (self.path / _DISTRUSTED).write_text(reason)
         return damaged(self.path, reason)
 
     def reopen(self) -> None:
-        """Open the files anew: what LMDB refuses since a write has failed is possible again.
+        """Reopen the files, which makes LMDB usable again after a failed write.
 
-        Handles and transactions are void. Raises what opening raises; then try again.
+        All handles and transactions become invalid. If opening raises, the caller may retry.
         """
         self._checkpoint.close()
         self._env.close()
@@ -313,7 +320,7 @@ class LmdbEnvironment:
 
         Raises:
             ForkedProcessError: this process is a forked child of the one that opened it.
-            GcsUnavailableError: it is closed.
+            GcsUnavailableError: the environment is closed.
         """
         if self._lock.inherited:
             raise ForkedProcessError(
@@ -330,22 +337,22 @@ class LmdbEnvironment:
         return self._lock.inherited
 
     def database(self, name: str) -> lmdb._Database:
-        """Return the handle of a named table, made if need be.
+        """Return the handle of a named table, creating the table if necessary.
 
-        Not to be called inside a write transaction: it runs one of its own.
+        Do not call this inside a write transaction, because it starts its own.
         """
         try:
-            # Left to open_db(), the wait for our turn to write would keep the interpreter's lock,
-            # and whoever has the turn would wait for that.
+            # Start the transaction here: open_db() would wait for the write lock while holding the
+            # GIL, and deadlock with the thread that has the write lock.
             with self.environment().begin(write=True) as txn:
                 return self._env.open_db(name.encode(), txn=txn)
         except lmdb.Error as error:
             raise self.failure(error) from error
 
     def databases(self) -> dict[str, lmdb._Database]:
-        """Return the handles of all named tables there are, by their names."""
+        """Return the handles of all named tables, by name."""
         try:
-            # A handle that is opened in a transaction for reading ends with it.
+            # A handle that is opened in a read transaction becomes invalid when that ends.
             with self.environment().begin(write=True) as txn, txn.cursor() as cursor:
                 names = [bytes(name) for name in cursor.iternext(values=False)]
                 return {
@@ -355,14 +362,14 @@ class LmdbEnvironment:
             raise self.failure(error) from error
 
     def sync(self) -> None:
-        """Wait until everything committed is on disk. May take long: not for a busy thread."""
+        """Block until all commits are on disk, which may take long."""
         try:
             self.environment().sync(True)
         except lmdb.Error as error:
             raise self.failure(error) from error
 
     def checkpoint(self) -> None:
-        """Bring everything to disk, and make it what a power loss leaves. Like sync(), it waits."""
+        """Sync like sync(), and make the current state the one that survives a power loss."""
         environment = self.environment()
         try:
             if self._checkpoint.begin(environment):
@@ -372,14 +379,14 @@ class LmdbEnvironment:
             self._checkpoint.is_doubtful = True
             raise self.failure(error) from error
         except OSError as error:
-            raise GcsUnavailableError(f"{self.path} can't be brought to disk: {error}") from error
+            raise GcsUnavailableError(f"{self.path} can't be synced to disk: {error}") from error
 
     def close(self, *, sync: bool = True) -> None:
-        """Close and give the directory free. Closing twice is no error.
+        """Close and unlock the directory. This is idempotent.
 
         Args:
-            sync: wait for the disk first. Without it a directory with durability="process" opens
-                again only while the machine stays up.
+            sync: whether to wait for the disk first. Otherwise a directory with
+                durability="process" can be reopened only as long as the machine stays up.
         """
         if self.closed or self.inherited:
             return
@@ -395,5 +402,5 @@ class LmdbEnvironment:
 
 
 def _boot_id() -> str:
-    """Return what changes with every start of the machine; the same text where none is known."""
+    """Return an id that changes with every boot, or a constant if the system has none."""
     return _BOOT_ID.read_text().strip() if _BOOT_ID.exists() else "unknown"

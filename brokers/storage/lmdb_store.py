@@ -1,10 +1,7 @@
-"""The store of the GCS on one LMDB environment.
+"""The store interface of store.py, implemented on one LMDB environment.
 
-What    Every commit is one LMDB transaction, so a process that dies at any moment leaves either all
-        of a commit or nothing of it. Recent changes are also kept in memory for watchers; what is
-        older than the store's opening is compacted.
-Never   reads a clock, interprets a value, or is used by a forked child.
-Spec    store.py, whose rules this file keeps.
+Each commit is one LMDB transaction, so it is atomic even if the process dies. Recent changes are
+also kept in memory for watchers. Changes from before the store was opened count as compacted.
 """
 
 from __future__ import annotations
@@ -26,8 +23,8 @@ from .lmdb_env import MAP_BYTES, Durability, LmdbEnvironment, translated
 from .store import Change, Entry, Row, Snapshot
 from .watch_history import History, HistoryWatch
 
-# create revision, modify revision, 0 (room for what an entry may belong to), crc32 of these three
-# and the value
+# The header of a stored entry: the create revision, the modify revision, a reserved 0, and the
+# crc32 of these three and the value.
 HEAD = struct.Struct(">QQQI")
 HEAD_FIELDS = struct.Struct(">QQQ")
 _U64 = struct.Struct(">Q")
@@ -38,7 +35,7 @@ _PLACE = b"voter"
 
 
 def _stored(created: int, modified: int, value: bytes) -> bytes:
-    """Return an entry as LMDB keeps it."""
+    """Serialize an entry for LMDB."""
     fields = HEAD_FIELDS.pack(created, modified, 0)
     checksum = zlib.crc32(value, zlib.crc32(fields))
     return b"".join((fields, checksum.to_bytes(4, "big"), value))
@@ -56,14 +53,14 @@ def _write_rows(
     if len(puts) == 1:
         txn.put(*puts[0], db=database)
         return
-    puts.sort()  # Neighbours share pages, which are copied once.
+    puts.sort()  # Neighbouring keys share pages, which are then copied only once.
     with txn.cursor(database) as cursor:
         cursor.putmulti(puts)
 
 
 @dataclass(frozen=True, slots=True)
 class StoreStatistics:
-    """Snapshot of the store for people and metrics; sizes in bytes."""
+    """The counters of a store, for operators and metrics. Sizes are in bytes."""
 
     revision: int
     compacted_revision: int
@@ -77,7 +74,7 @@ class StoreStatistics:
 
 @dataclass(frozen=True, slots=True)
 class _Range:
-    """Which keys a scan wants."""
+    """The keys that a scan selects."""
 
     prefix: bytes
     after: bytes
@@ -85,12 +82,11 @@ class _Range:
 
 
 class LmdbReader:
-    """An LmdbStore as it is; see Store.reader.
+    """A read transaction on an LmdbStore; see Store.reader.
 
     Args:
-        directory: of the store.
-        handles: of its tables.
-        decode: of an entry as it is kept.
+        handles: the LMDB handles of the tables.
+        decode: parses a stored entry.
     """
 
     __slots__ = ("_decode", "_directory", "_handles", "_txn")
@@ -102,7 +98,7 @@ class LmdbReader:
         decode: Callable[[bytes, str, bytes], Entry],
     ) -> None:
         self._directory = directory
-        # Before it begins: a transaction does not know a table that is made after that.
+        # Copy the handles first: a transaction can't use a table that is created after it began.
         self._handles = dict(handles)
         self._decode = decode
         try:
@@ -122,15 +118,13 @@ class LmdbReader:
         return None if stored is None else self._decode(stored, table, key)
 
     def close(self) -> None:
-        """Give the snapshot free."""
+        """End the read transaction."""
         self._txn.abort()
 
     def __enter__(self) -> Self:
-        """Return the reader itself."""
         return self
 
     def __exit__(self, *exception: object) -> None:
-        """Close it."""
         self.close()
 
 
@@ -138,17 +132,17 @@ class LmdbStore:
     """The `Store` interface on LMDB.
 
     Args:
-        path: directory of the store, made if need be; one process at a time may open it.
-        durability: "process": commits survive kill -9 of this process, and a power loss only
-            up to the last sync(). "disk": every commit waits for the disk.
-        map_bytes: bound of the file's size; address space, not memory.
-        history_len_max: changes kept for watchers.
-        history_bytes_max: memory of these changes.
-        has_log: there may be a log in front of it, which whoever opens it reads.
+        path: the store's directory, which is created if necessary. Only one process may open it.
+        durability: with "process", commits survive kill -9, but a power loss only up to the last
+            checkpoint(). With "disk", every commit waits for the disk.
+        map_bytes: the limit on the file's size. It costs address space, not memory.
+        history_len_max: the number of changes retained for watchers.
+        history_bytes_max: the memory limit for these changes.
+        has_log: whether the caller also reads the write-ahead log in this directory.
 
     Raises:
-        GcsUnavailableError: another process holds the directory (its pid is in the message), or
-            it cannot be written.
+        GcsUnavailableError: another process holds the directory (the message names its pid), or it
+            can't be written.
         GcsError: the files are damaged, or may be after a power loss.
     """
 
@@ -169,7 +163,7 @@ class LmdbStore:
         self._commits = 0
         self._history_limits = history_len_max, history_bytes_max
         self.around_commit: AbstractContextManager[object] = nullcontext()
-        """Entered for as long as commit() may wait for the disk."""
+        """A context manager that is entered while commit() may wait for the disk."""
         try:
             self._load()
         except BaseException:
@@ -177,23 +171,23 @@ class LmdbStore:
             raise
 
     def _load(self) -> None:
-        # All of them: nobody else makes any, and to look for one is to wait for our turn to write.
+        # Open all tables now: no other process creates any, and opening one takes the write lock.
         self._tables = self._directory.databases()
         self._meta = self._table("_meta")
         try:
             with self._directory.environment().begin() as txn:
                 self._revision: int = self._number(txn, _REVISION)
                 self.index: int = self._number(txn, _INDEX)
-                """Of the last entry of a log that is in these tables; 0 where there was no log."""
+                """The index of the last log entry in these tables, or 0 if they have no log."""
                 self.place: bytes = txn.get(_PLACE, b"", db=self._meta)
-                """What was given with that index."""
+                """The opaque metadata that was stored with `index`."""
         except lmdb.Error as error:
             raise self._directory.failure(error) from error
         self._history = History(self._revision, *self._history_limits)
 
     @property
     def revision(self) -> int:
-        """The revision of the last change; 0 for a store that never had one."""
+        """The revision of the last change, or 0 if there was none."""
         return self._revision
 
     @property
@@ -206,12 +200,12 @@ class LmdbStore:
     def commit(
         self, changes: Sequence[Change], *, index: int | None = None, place: bytes = b""
     ) -> None:
-        """Make changes that were worked out already. See Writable.commit.
+        """Commit changes atomically; see Writable.commit.
 
         Args:
-            changes: in their order.
-            index: what `index` is from now on; written with them.
-            place: the same of `place`.
+            index: the new value of `index`, which is written in the same transaction.
+            log_metadata: the new value of `log_metadata`. It is written only together with an
+                index.
         """
         if not changes and index is None:
             return
@@ -227,7 +221,7 @@ class LmdbStore:
                 if rows is None:
                     rows = tables[table] = {}
                     self._table(table)
-                # Of several changes of one key only the last has to be written.
+                # Only the last change of each key has to be written.
                 rows[key] = None if value is None else _stored(created, revision, value)
             try:
                 with self.around_commit, self._directory.environment().begin(write=True) as txn:
@@ -249,14 +243,7 @@ class LmdbStore:
             self._history.extend(changes)
 
     def replace(self, rows: Iterable[Row], revision: int, *, index: int, place: bytes) -> None:
-        """Have these rows and no others, in one transaction.
-
-        Args:
-            rows: in any order.
-            revision: what `revision` is from now on.
-            index: the same of `index`.
-            place: the same of `place`.
-        """
+        """Replace all rows, `revision`, `index` and `log_metadata` in one transaction."""
         with self._exclusive():
             tables: dict[str, list[tuple[bytes, bytes]]] = {}
             for table, key, entry in rows:
@@ -283,7 +270,8 @@ class LmdbStore:
     def _exclusive(self) -> threading.Lock:
         """Return the lock, for use in a with statement.
 
-        The check comes first: in a forked child the lock may be held by a thread that is not there.
+        The fork check comes first: in a forked child, a thread that no longer exists may hold the
+        lock.
         """
         self._directory.environment()
         return self._lock
@@ -308,13 +296,13 @@ class LmdbStore:
         return None if stored is None else self._decode(stored, table, key)
 
     def reader(self) -> LmdbReader:
-        """Return the store as it is now. See Store.reader."""
+        """Return a consistent view of the store; see Store.reader."""
         return LmdbReader(self._directory, self._tables, self._decode)
 
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
     ) -> Snapshot:
-        """Return a range in key order, as of one revision. See Store.scan."""
+        """Return a range in key order, as of one revision; see State.scan."""
         environment = self._directory.environment()
         database = self._tables.get(table)
         if database is None:
@@ -331,19 +319,19 @@ class LmdbStore:
         txn: lmdb.Transaction[bytes],
         database: lmdb._Database,
         table: str,
-        wanted: _Range,
+        selection: _Range,
         revision: int,
     ) -> Snapshot:
         entries: list[tuple[bytes, Entry]] = []
         cursor = txn.cursor(database)
-        # A zero byte behind `after` makes the smallest key that is greater than it.
-        start = max(wanted.prefix, wanted.after + b"\0" if wanted.after else b"")
+        # Appending a zero byte to `after` gives the smallest key that is greater than it.
+        start = max(selection.prefix, selection.after + b"\0" if selection.after else b"")
         if not (cursor.set_range(start) if start else cursor.first()):
             return Snapshot(revision, ())
         for key, stored in cursor:
-            if not key.startswith(wanted.prefix):
+            if not key.startswith(selection.prefix):
                 break
-            if wanted.limit is not None and len(entries) >= wanted.limit:
+            if selection.limit is not None and len(entries) >= selection.limit:
                 return Snapshot(revision, tuple(entries), more=True)
             entries.append((key, self._decode(stored, table, key)))
         return Snapshot(revision, tuple(entries))
@@ -357,11 +345,11 @@ class LmdbStore:
         raise self._directory.distrusted(f"key {key.hex()} of table {table!r} fails its checksum")
 
     def _number(self, txn: lmdb.Transaction[bytes], name: bytes) -> int:
-        """Return one of the store's own counters; 0 before its first write."""
+        """Return one of the store's own counters, or 0 if it was never written."""
         return int.from_bytes(txn.get(name, b"", db=self._meta), "big")
 
     def _table(self, table: str) -> lmdb._Database:
-        """Return the handle of a table, made if need be; not inside a write transaction."""
+        """Return a table's handle, creating it if necessary. Not for use in a write transaction."""
         database = self._tables.get(table)
         if database is None:
             database = self._tables[table] = self._directory.database(table)
@@ -372,43 +360,43 @@ class LmdbStore:
     def watch(
         self, table: str, prefix: bytes = b"", from_revision: int | None = None
     ) -> HistoryWatch:
-        """Watch a range. See Store.watch."""
+        """Watch a range; see Store.watch."""
         with self._exclusive():
             start = self._revision + 1 if from_revision is None else from_revision
             number = self._history.number_of(start)
             return HistoryWatch(self._history, self._lock, table, prefix, number)
 
     def compact(self, revision: int) -> None:
-        """Forget the changes up to and including `revision`. See Store.compact."""
+        """Drop the history up to and including `revision`; see Store.compact."""
         with self._exclusive():
             if revision > self._revision:
                 raise GcsError(f"revision {revision} is in the future; now is {self._revision}")
             self._history.compact(revision)
 
-    # ----------------------------------------------------------------------------------- service
+    # -- maintenance -----------------------------------------------------------------------------
 
     def sync(self) -> None:
-        """Wait until everything committed is on disk.
+        """Block until all commits are on disk.
 
-        With durability="process" call it now and then, from a thread that may wait: it holds no
-        lock of the store, and other threads go on reading and writing.
+        With durability="process", call this periodically from a background thread. It holds no lock
+        of the store, so other threads continue to read and write.
         """
         self._directory.sync()
 
     def checkpoint(self) -> None:
-        """Like sync(); besides, it is this state that a power loss leaves."""
+        """Sync like sync(), and make the current state the one that survives a power loss."""
         self._directory.checkpoint()
 
     @property
     def is_stuck(self) -> bool:
-        """Whether nothing can be read or written any more before reopen()."""
+        """Whether every read and write fails until reopen()."""
         return self._directory.is_stuck
 
     def reopen(self) -> None:
-        """Open the files anew, after a write that has failed. Watches have to begin anew too.
+        """Reopen the files after a failed write. This invalidates all watches.
 
         Raises:
-            GcsError: it can't be opened now; try again.
+            GcsError: the files can't be opened now. The caller may retry.
         """
         with self._lock:
             self._directory.reopen()
@@ -426,7 +414,6 @@ class LmdbStore:
             raise translated(error, target) from error
 
     def statistics(self) -> StoreStatistics:
-        """Return a snapshot of the store's numbers."""
         environment = self._directory.environment()
         with self._exclusive(), environment.begin() as txn:
             return StoreStatistics(
@@ -445,20 +432,19 @@ class LmdbStore:
             )
 
     def close(self, *, sync: bool = True) -> None:
-        """Close and give the directory free. Closing twice is no error.
+        """Close and unlock the directory. This is idempotent.
 
         Args:
-            sync: wait for the disk first. Without it a store with durability="process" opens again
-                only while the machine stays up; right for one that is about to be deleted.
+            sync: whether to wait for the disk first. Otherwise a store with durability="process"
+                can be reopened only as long as the machine stays up, which suits one that is about
+                to be deleted.
         """
         if not self._directory.closed and not self._directory.inherited:
             with self._lock:
                 self._directory.close(sync=sync)
 
     def __enter__(self) -> Self:
-        """Return the store itself."""
         return self
 
     def __exit__(self, *exception: object) -> None:
-        """Close the store."""
         self.close()

@@ -1,9 +1,4 @@
-"""Tables in memory, with the interface of those on disk.
-
-What    MemoryStore is for what ends with its process: whoever writes works out changes as for a
-        disk.
-Never   keeps a change beside the entry that it has left.
-"""
+"""Tables that live only in memory, with the same interface as those on disk."""
 
 from __future__ import annotations
 
@@ -15,13 +10,13 @@ from .store import Change, Entry, Snapshot
 
 
 class MemoryStore:
-    """See the module's docstring, and store.Writable."""
+    """An in-memory implementation of store.Writable. It keeps no history of changes."""
 
     def __init__(self) -> None:
         self.tables: dict[str, dict[bytes, Entry]] = {}
         self.revision = 0
         self._keys: dict[str, list[bytes]] = {}
-        """Those of each table that was scanned, in order."""
+        """The sorted keys of each table that has been scanned."""
 
     def get(self, table: str, key: bytes) -> Entry | None:
         """Return the entry under `key`, or None."""
@@ -30,26 +25,26 @@ class MemoryStore:
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
     ) -> Snapshot:
-        """Return a range in key order. See State.scan."""
+        """Return a range in key order; see State.scan."""
         rows = self.tables.get(table, {})
         keys = self._keys.get(table)
         if keys is None:
             keys = self._keys[table] = sorted(rows)
         start = max(prefix, after + b"\0" if after else b"")
-        found: list[tuple[bytes, Entry]] = []
+        entries: list[tuple[bytes, Entry]] = []
         for key in islice(keys, bisect_left(keys, start), None):
             if not key.startswith(prefix):
                 break
-            if len(found) == limit:
-                return Snapshot(self.revision, tuple(found), more=True)
-            found.append((key, rows[key]))
-        return Snapshot(self.revision, tuple(found))
+            if len(entries) == limit:
+                return Snapshot(self.revision, tuple(entries), more=True)
+            entries.append((key, rows[key]))
+        return Snapshot(self.revision, tuple(entries))
 
     def commit(self, changes: Sequence[Change]) -> None:
-        """Make changes that were worked out already. See Writable.commit."""
+        """Commit changes; see Writable.commit."""
         assert not changes or changes[0].revision == self.revision + 1, "there is another writer"
         for revision, table, key, value, created in changes:
-            assert revision - self.revision in (0, 1), "a revision was left out"
+            assert revision - self.revision in (0, 1), "a revision was skipped"
             self.revision = revision
             rows = self.tables.setdefault(table, {})
             keys = self._keys.get(table)
@@ -58,8 +53,8 @@ class MemoryStore:
                 if keys is not None:
                     del keys[bisect_left(keys, key)]
                 continue
-            before = rows.get(key)
-            assert created == (revision if before is None else before.create_revision)
+            previous = rows.get(key)
+            assert created == (revision if previous is None else previous.create_revision)
             rows[key] = Entry(value, created, revision)
-            if before is None and keys is not None:
+            if previous is None and keys is not None:
                 insort(keys, key)

@@ -1,9 +1,7 @@
-"""Damaged files of the GCS: set aside, named, and what of them can be read taken over.
+"""Recovery from a damaged directory: set it aside, salvage what is intact, and open it again.
 
-What    recovered() opens something in a directory. Where that is damaged, the directory gets
-        another name beside its old one, a process of its own copies what it can read (a damaged
-        file may end who reads it), and it is opened again.
-Never   deletes what is damaged, or changes it.
+The damaged directory is only renamed, never changed or deleted. The salvage runs in a subprocess,
+because reading a damaged LMDB file can crash the reader.
 """
 
 from __future__ import annotations
@@ -23,31 +21,32 @@ _T = TypeVar("_T")
 _SALVAGE_S = 60.0
 
 
-def recovered(path: Path, opens: Callable[[], _T], *, salvage: bool = True) -> _T:
-    """Return what `opens` returns, without what is damaged in the directory.
+def recovered(path: Path, open_store: Callable[[], _T], *, salvage: bool = True) -> _T:
+    """Return `open_store()`. If it finds damage, recover the directory and call it again.
 
     Args:
-        path: the directory that it opens.
-        opens: raises DamagedError where files in it can't be trusted, and has closed them then.
-        salvage: it is a store: take over what can be read.
+        path: the directory that `open_store` opens.
+        open_store: raises DamagedError, with all files closed, if it finds damage.
+        salvage: whether to copy the intact entries into the new directory. This works only for a
+            store.
 
     Raises:
         DamagedError: the directory can't be set aside.
     """
     try:
-        return opens()
+        return open_store()
     except DamagedError as error:
         aside = set_aside(path, error)
         if salvage:
             _salvage(aside, path)
-        return opens()
+        return open_store()
 
 
 def set_aside(path: Path, error: GcsError) -> Path:
-    """Give a damaged directory another name, which is returned, and say so in the log.
+    """Rename a damaged directory, log that, and return its new path.
 
     Raises:
-        DamagedError: it can't be renamed.
+        DamagedError: the directory can't be renamed.
     """
     names = (path.with_name(f"{path.name}.damaged-{number}") for number in itertools.count(1))
     aside = next(name for name in names if not name.exists())
@@ -62,14 +61,15 @@ def set_aside(path: Path, error: GcsError) -> Path:
 def _salvage(damaged: Path, path: Path) -> None:
     command = [sys.executable, "-m", "zray.brokers.storage.salvage", str(damaged), str(path)]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command, capture_output=True, text=True, timeout=_SALVAGE_S, check=False
         )
-        said, status = done.stdout.strip(), done.returncode
+        output, status = process.stdout.strip(), process.returncode
     except (subprocess.TimeoutExpired, OSError) as error:
-        said, status = str(error), 1
+        output, status = str(error), 1
     if status:
         for name in ("data.mdb", "lock.mdb"):
-            (path / name).unlink(missing_ok=True)  # Half a copy, of what is all there still.
-        said = f"nothing of {damaged} could be taken over ({said or f'status {status}'})"
-    print(said, flush=True)
+            # The original still has everything that this partial copy has.
+            (path / name).unlink(missing_ok=True)
+        output = f"nothing of {damaged} could be taken over ({output or f'status {status}'})"
+    print(output, flush=True)

@@ -1,8 +1,7 @@
-"""Copy what can be read of a damaged store: ``python -m zray.brokers.storage.salvage FROM TO``.
+"""Copies the intact part of a damaged store: ``python -m zray.brokers.storage.salvage FROM TO``.
 
-What    Every entry whose checksum is right goes into a new file; the others are counted by table.
-        The changes of a log that follow the tables without a gap are made there, too.
-Never   writes into FROM.
+Every entry with a valid checksum goes into a new store, and the others are counted by table. The
+changes in the write-ahead log are then applied up to the first gap. FROM is never written.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ _TABLES_MAX = 64
 
 
 def is_whole(stored: bytes) -> bool:
-    """Return whether an entry of a store is what was written."""
+    """Return whether a stored entry has a valid checksum."""
     if len(stored) < HEAD.size:
         return False
     checksum = HEAD.unpack_from(stored)[3]
@@ -33,7 +32,7 @@ def is_whole(stored: bytes) -> bool:
 
 
 def salvage(damaged: Path, path: Path) -> str:
-    """Copy a store; returns what was found, in words."""
+    """Copy a store, and return a summary for the log."""
     path.mkdir(mode=0o700, exist_ok=True)
     source = lmdb.open(
         str(damaged), readonly=True, lock=False, max_dbs=_TABLES_MAX, map_size=MAP_BYTES
@@ -42,26 +41,26 @@ def salvage(damaged: Path, path: Path) -> str:
         str(path), max_dbs=_TABLES_MAX, map_size=MAP_BYTES, mode=0o600, lib_version=0
     )
     lost: list[str] = []
-    kept = 0
+    copied = 0
     with source, target:
         with source.begin() as txn:
             names = [bytes(name) for name, _ in txn.cursor()]
         for name in names:
-            found, damage = _copy_table(source, target, name)
-            kept += found
+            count, damage = _copy_table(source, target, name)
+            copied += count
             if damage:
                 lost.append(f"{damage} of table {name.decode()}")
     logged = _copy_log(damaged / LOG_FOLDER, path)
     return (
-        f"{kept} entries of {damaged} were taken over, and {logged} commits of its log; lost are "
+        f"{copied} entries of {damaged} were taken over, and {logged} commits of its log; lost are "
         f"{', '.join(lost) or 'none'}"
     )
 
 
-def _copy_log(folder: Path, path: Path) -> int:
-    """Make the changes of a log, up to the first that is missing; returns how many commits."""
-    kept = 0
-    files = sorted(folder.glob("*.log"))
+def _copy_log(directory: Path, path: Path) -> int:
+    """Apply the changes in a write-ahead log up to the first gap. Return the number of commits."""
+    copied = 0
+    files = sorted(directory.glob("*.log"))
     if not files:
         return 0
     with LmdbStore(path, durability="disk", history_len_max=0) as store:
@@ -75,26 +74,26 @@ def _copy_log(folder: Path, path: Path) -> int:
                 changes = [] if record.is_vote else changes_of(record.entry)
                 if changes and changes[0].revision == store.revision + 1:
                     store.commit(changes, index=record.index)
-                    kept += 1
-    return kept
+                    copied += 1
+    return copied
 
 
 def _copy_table(source: lmdb.Environment, target: lmdb.Environment, name: bytes) -> tuple[int, str]:
-    """Copy a table as far as it can be read; returns how much was, and what was not."""
-    kept = bad = 0
+    """Copy the readable part of a table. Return the number copied and a note on the loss."""
+    copied = bad = 0
     with target.begin(write=True) as out, source.begin() as txn:
         try:
             copy = target.open_db(name, txn=out)
             for key, stored in txn.cursor(source.open_db(name, txn=txn, create=False)):
-                # The store's own tables have no checksums.
+                # The store's internal tables have no checksums.
                 if name.startswith(b"_") or is_whole(stored):
                     out.put(key, stored, db=copy)
-                    kept += 1
+                    copied += 1
                 else:
                     bad += 1
         except lmdb.Error as error:
-            return kept, f"{bad} and what follows them ({error})"
-    return kept, str(bad) if bad else ""
+            return copied, f"{bad} and what follows them ({error})"
+    return copied, str(bad) if bad else ""
 
 
 if __name__ == "__main__":

@@ -1,11 +1,10 @@
-"""The interface of a store of tables: read, commit what was worked out, watch from a revision.
+"""The interface of a store of tables: read, commit changes, and watch from a revision.
 
-What    Data classes and protocols, so that another engine can stand behind the same tables. The
-        rules every engine keeps: what is committed together happens whole or not at all; what a
-        command changes carries the next global revision; a key's revision is that of its last
-        change, and 0 is the revision of a key that is missing.
-Never   opens a file, decides what is written, or interprets a value.
-Spec    docs/explanation/architecture.md, "The GCS and lineage".
+The data model is that of etcd. Every implementation guarantees that:
+
+- A commit is atomic.
+- The changes of one command carry the next global revision.
+- A key's revision is that of its last change, and a missing key has revision 0.
 """
 
 from __future__ import annotations
@@ -19,24 +18,24 @@ from zray.errors import GcsError
 from zray.protocol.limits import KV_VALUE_BYTES_MAX
 
 CHANGES_MAX = 4096
-"""So many changes share a revision, at the most."""
+"""The maximum number of changes that share one revision."""
 
 
 class DamagedError(GcsError):
-    """Files are not what was written to them; recovery.py sets them aside at the next start."""
+    """Stored files are corrupt. recovery.py sets them aside at the next start."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Who is told of it in another process has a GcsError."""
+        """Pickle as a plain GcsError for other processes."""
         return GcsError, self.args
 
 
 @frozen
 class Entry:
-    """What the store holds under one key."""
+    """The value of a key, with its revisions."""
 
-    # LMDB's own bound is 511 bytes; a round number below it also fits other engines.
+    # LMDB's own limit is 511 bytes. A round number below it also suits other engines.
     KEY_BYTES_MAX = 500
-    # The same bound limits what one slow reader can make a store hold in memory.
+    # This also limits how much memory one slow reader can make a store hold.
     VALUE_BYTES_MAX = KV_VALUE_BYTES_MAX
 
     value: bytes
@@ -45,7 +44,7 @@ class Entry:
 
 
 def _check_key(table: str, key: bytes) -> None:
-    """Refuse a table or key that an engine could not store."""
+    """Raise GcsError for a table name or a key that an engine could not store."""
     if not table or table.startswith("_") or len(table) > 64:
         raise GcsError(
             f"table name {table!r} is refused: give 1 to 64 characters, the first no underscore"
@@ -62,7 +61,7 @@ class Put:
     """Write `value` under a key.
 
     Raises:
-        GcsError: the key has not 1 to 500 bytes, or the value more than 64 MiB.
+        GcsError: the key is not 1 to 500 bytes long, or the value is larger than 64 MiB.
     """
 
     table: str
@@ -80,10 +79,10 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Remove a key; removing a missing one changes nothing.
+    """Remove a key. Removing a missing key has no effect.
 
     Raises:
-        GcsError: the key has not 1 to 500 bytes.
+        GcsError: the key is not 1 to 500 bytes long.
     """
 
     table: str
@@ -97,7 +96,7 @@ Write = Put | Delete
 
 
 class Change(NamedTuple):
-    """One change as a watcher sees it; `value` is None where the key was removed."""
+    """One change to a key. `value` is None if the key was removed."""
 
     revision: int
     table: str
@@ -107,7 +106,7 @@ class Change(NamedTuple):
 
 
 class Row(NamedTuple):
-    """One row of the tables, with all that belongs to it."""
+    """An entry with its table and key."""
 
     table: str
     key: bytes
@@ -116,7 +115,7 @@ class Row(NamedTuple):
 
 @frozen
 class Snapshot:
-    """Entries of a range in key order, all as of `revision`; `more` says the limit cut it."""
+    """The entries of a range in key order at `revision`. `more` means the limit was reached."""
 
     revision: int
     entries: tuple[tuple[bytes, Entry], ...]
@@ -124,7 +123,7 @@ class Snapshot:
 
 
 class State(Protocol):
-    """What may be read of the tables, as all that was written before has left them."""
+    """Read access to the tables."""
 
     def get(self, table: str, key: bytes) -> Entry | None:
         """Return the entry under `key`, or None."""
@@ -133,36 +132,36 @@ class State(Protocol):
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
     ) -> Snapshot:
-        """Return the entries whose key begins with `prefix` and is greater than `after`.
+        """Return the entries whose keys start with `prefix` and are greater than `after`.
 
-        To watch what was scanned without a gap, watch from `revision + 1` of the result. A scan
-        that was cut by its limit is continued with `after` the last key it returned.
+        To continue a scan that reached its limit, pass its last key as `after`. To watch the range
+        without a gap, watch from the result's `revision + 1`.
         """
         ...
 
 
 class Writable(State, Protocol):
-    """Tables with one writer. All methods may raise GcsUnavailableError."""
+    """Tables with a single writer. Every method may raise GcsUnavailableError."""
 
     @property
     def revision(self) -> int:
-        """The revision of the last change; 0 for a store that never had one."""
+        """The revision of the last change, or 0 if there was none."""
         ...
 
     def commit(self, changes: Sequence[Change]) -> None:
-        """Make changes that were worked out already, all of them or none.
+        """Commit changes atomically.
 
-        For the one writer of a store, who has read what they depend on. Their revisions follow the
-        store's one by one or in groups of one revision.
+        The store's single writer computes them, usually with a WriteBatch. Their revisions must
+        continue the store's without a gap, and several changes may share one.
 
         Raises:
-            InternalError: somebody else has written since.
+            InternalError: another writer has changed the store.
         """
         ...
 
 
 class Reader(Protocol):
-    """The store as it is until its one writer commits again; a context manager."""
+    """A context manager for a view of the store, valid until the writer's next commit."""
 
     def get(self, table: str, key: bytes) -> Entry | None:
         """Return the entry under `key`, or None."""
@@ -173,29 +172,29 @@ class Reader(Protocol):
         ...
 
     def __exit__(self, *exception: object) -> None:
-        """Let go of the store: what is written over can be used again."""
+        """Release the view, so that the store can reuse overwritten pages."""
         ...
 
 
 class Watch(Protocol):
-    """Changes of one range, in order, each exactly once."""
+    """The changes of one range, in order and each exactly once."""
 
     def events(self) -> list[Change]:
-        """Return the changes since the last call; never waits, never splits a revision.
+        """Return the changes since the last call. This never blocks and never splits a revision.
 
         Raises:
-            GcsCompactedError: the watcher was too slow and its changes are no longer kept;
-                read a snapshot and watch again from the revision after it.
+            GcsCompactedError: the watcher was too slow, and its changes were compacted. Scan the
+                range, and watch again from the revision after the scan's.
         """
         ...
 
     def close(self) -> None:
-        """Give up the watch; events() is refused afterwards."""
+        """Cancel the watch. events() raises afterwards."""
         ...
 
 
 class Store(Writable, Protocol):
-    """The tables of the GCS as bytes."""
+    """The GCS tables, with watches. Keys and values are bytes."""
 
     @property
     def compacted_revision(self) -> int:
@@ -203,17 +202,17 @@ class Store(Writable, Protocol):
         ...
 
     def reader(self) -> Reader:
-        """Return what reads many keys at the cost of one; for the one writer, between commits."""
+        """Return a view for many cheap reads. Only the writer may use it, between commits."""
         ...
 
     def watch(self, table: str, prefix: bytes = b"", from_revision: int | None = None) -> Watch:
-        """Watch a range from `from_revision` on (included), or from the next change on.
+        """Watch a range from `from_revision` (inclusive), or from the next change.
 
         Raises:
-            GcsCompactedError: changes of that revision are no longer kept; read a snapshot first.
+            GcsCompactedError: that revision has been compacted. Scan the range first.
         """
         ...
 
     def compact(self, revision: int) -> None:
-        """Forget the changes up to and including `revision`; entries stay."""
+        """Drop the history of changes up to and including `revision`. The entries stay."""
         ...

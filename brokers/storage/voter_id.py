@@ -1,7 +1,7 @@
-"""Who a GCS process is among those that vote: its id, kept with its tables.
+"""The Raft member id of a GCS process, which is stored with its tables.
 
-What    The id is random and made with the directory, so that an emptied disk is another voter.
-Never   changes an id, but where its directory begins another cluster.
+The id is random and created with the directory, so a voter that loses its disk returns as a new
+member. It changes only when the directory founds a new cluster.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ _NAME = "voter"
 
 
 def voter_of(directory: Path) -> bytes:
-    """Return the id of a directory's voter, made if need be.
+    """Return a directory's voter id, creating it if necessary.
 
     Raises:
-        GcsUnavailableError: it can't be read or written.
-        DamagedError: the file has something else in it.
+        GcsUnavailableError: the file can't be read or written.
+        DamagedError: the file does not contain a valid id.
     """
     path = directory / _NAME
     try:
@@ -31,25 +31,25 @@ def voter_of(directory: Path) -> bytes:
             text = path.read_text()
         else:
             text = os.urandom(VOTER_ID_BYTES).hex()
-            fresh = path.with_suffix(".new")
-            with open(fresh, "w") as file:
+            temporary = path.with_suffix(".new")
+            with open(temporary, "w") as file:
                 file.write(text)
                 file.flush()
                 os.fsync(file.fileno())
-            fresh.replace(path)
+            temporary.replace(path)
             sync_folder(directory)
-        found = bytes.fromhex(text)
+        voter_id = bytes.fromhex(text)
     except OSError as error:
         raise GcsUnavailableError(f"{path} can't be used: {error}") from error
     except ValueError as error:
         raise damaged(path, str(error)) from error
-    if len(found) != VOTER_ID_BYTES:
-        raise damaged(path, f"it has {len(found)} bytes")
-    return found
+    if len(voter_id) != VOTER_ID_BYTES:
+        raise damaged(path, f"it has {len(voter_id)} bytes")
+    return voter_id
 
 
 def forget_voter(directory: Path) -> None:
-    """Have the next start make another id.
+    """Delete the id, so that the next start creates a new one.
 
     Raises:
         GcsUnavailableError: the directory can't be written.

@@ -1,11 +1,12 @@
-"""The log of a voter: one write and one wait for the disk each.
+"""The write-ahead log of Raft entries and hard states. An append is one write and one sync.
 
-What    FileLog keeps entries and votes in files of its own. Their room is reserved when they are
-        made, so an append changes nothing but data, and a full disk shows before it matters: the
-        next file is made ahead. Each life begins a file, and so does an entry that takes the place
-        of others. Each file begins with the last vote, so that those before it can go.
-Never   knows what an entry means; appends again after the disk has failed to take something: the
-        kernel may count as written what is not there.
+Files are preallocated, so an append changes no file metadata. The next file is created in advance,
+so a full disk shows before it matters. A new file starts with each process, and whenever entries
+replace earlier ones. Each file begins with the current hard state, so that older files can be
+deleted. wal_records.py defines the format.
+
+After a failed sync the log accepts no more writes, because the kernel may treat pages as clean that
+never reached the disk.
 """
 
 from __future__ import annotations
@@ -37,18 +38,19 @@ from .wal_records import (
 FILE_BYTES = 4 << 20
 
 _KEPT_FILES = 2
-"""The room of so many is kept though nobody needs it but who watches changes."""
+"""This many files' worth of compacted entries is retained, to refill the watch history after a
+restart."""
 
 _sync = getattr(os, "fdatasync", os.fsync)
 
 _VOTE_BYTES = 100
-"""Room for the vote that a file begins with."""
+"""The space to reserve for the hard state at the start of a file."""
 
 _NAME = re.compile(r"[0-9]{16}\.log")
 
 
 class LogMark(NamedTuple):
-    """A place in the log: all that counts behind entry `last` was written there or later."""
+    """A position in the log. All valid entries after `last_index` are at or after this position."""
 
     last: int = 0
     file: int = 0
@@ -59,30 +61,30 @@ _BEGINNING = LogMark()
 
 
 class LogFailedError(GcsError):
-    """The disk has not kept what was written; only who opens the log anew knows what is there."""
+    """A sync has failed. The log's content is unknown until a new process reads it."""
 
 
 class Folder(Protocol):
-    """The files of a log."""
+    """The files of a write-ahead log."""
 
     def names(self) -> list[str]:
         """Return the names of all files."""
         ...
 
     def read(self, name: str) -> bytes:
-        """Return all of a file."""
+        """Return the content of a file."""
         ...
 
-    def make(self, name: str, head: bytes, nbytes: int) -> None:
-        """Make a file of zeroes behind its head, with room for all of it, and bring it to disk."""
+    def make(self, name: str, header: bytes, nbytes: int) -> None:
+        """Create and sync a file of `nbytes` preallocated bytes: the header, followed by zeros."""
         ...
 
-    def write(self, name: str, at: int, data: bytes) -> None:
-        """Write into a file, where it has room."""
+    def write(self, name: str, offset: int, data: bytes) -> None:
+        """Write into the preallocated space of a file."""
         ...
 
     def sync(self, name: str) -> None:
-        """Wait until what was written to it is on disk."""
+        """Block until the writes to a file are on disk."""
         ...
 
     def remove(self, name: str) -> None:
@@ -90,16 +92,12 @@ class Folder(Protocol):
         ...
 
     def close(self, *, remove: bool = False) -> None:
-        """Let go of the files, or delete them all."""
+        """Close all files. With `remove`, also delete them."""
         ...
 
 
 class DiskFolder:
-    """The files of a log on disk.
-
-    Args:
-        path: their directory, made with the first.
-    """
+    """The files of a write-ahead log on disk. The directory is created with the first file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -110,11 +108,11 @@ class DiskFolder:
         return os.listdir(self._path) if self._path.exists() else []
 
     def read(self, name: str) -> bytes:
-        """Return all of a file."""
+        """Return the content of a file."""
         return (self._path / name).read_bytes()
 
-    def make(self, name: str, head: bytes, nbytes: int) -> None:
-        """Make a file of zeroes behind its head. See Folder.make."""
+    def make(self, name: str, header: bytes, nbytes: int) -> None:
+        """Create, preallocate and sync a file; see WalDirectory.create."""
         if not self._path.exists():
             self._path.mkdir(mode=0o700)
             sync_folder(self._path.parent)
@@ -123,7 +121,7 @@ class DiskFolder:
         try:
             if hasattr(os, "posix_fallocate"):
                 os.posix_fallocate(descriptor, 0, nbytes)
-            _write(descriptor, head, 0)
+            _write(descriptor, header, 0)
             os.fsync(descriptor)
             sync_folder(self._path)
         except BaseException:
@@ -132,14 +130,14 @@ class DiskFolder:
             raise
         self._open[name] = descriptor
 
-    def write(self, name: str, at: int, data: bytes) -> None:
-        """Write into a file, where it has room."""
+    def write(self, name: str, offset: int, data: bytes) -> None:
+        """Write into the preallocated space of a file."""
         if name not in self._open:
             self._open[name] = os.open(self._path / name, os.O_RDWR | os.O_CLOEXEC)
-        _write(self._open[name], data, at)
+        _write(self._open[name], data, offset)
 
     def sync(self, name: str) -> None:
-        """Wait until what was written to it is on disk."""
+        """Block until the writes to a file are on disk."""
         _sync(self._open[name])
 
     def remove(self, name: str) -> None:
@@ -149,7 +147,7 @@ class DiskFolder:
             os.close(self._open.pop(name))
 
     def close(self, *, remove: bool = False) -> None:
-        """Let go of the files, or delete them all, and their directory."""
+        """Close all files. With `remove`, also delete them and their directory."""
         while self._open:
             os.close(self._open.popitem()[1])
         if remove and self._path.exists():
@@ -159,90 +157,92 @@ class DiskFolder:
             sync_folder(self._path.parent)
 
 
-def _write(descriptor: int, data: bytes, at: int) -> None:
-    if (written := os.pwrite(descriptor, data, at)) < len(data):
+def _write(descriptor: int, data: bytes, offset: int) -> None:
+    if (written := os.pwrite(descriptor, data, offset)) < len(data):
         raise OSError(f"{written} of {len(data)} bytes could be written")
 
 
 class _File:
-    """A file of this life, and where the next record goes."""
+    """A file that this process created, and the offset of its next record."""
 
-    def __init__(self, name: str, mark: bytes, nbytes: int) -> None:
+    def __init__(self, name: str, salt: bytes, nbytes: int) -> None:
         self.name = name
-        self.mark = mark
+        self.mark = salt
         self.nbytes = nbytes
         self.at = FILE_HEAD_BYTES
 
 
 class FileLog:
-    """A Log in files of its own, written by one process.
+    """A write-ahead log with a single writing process.
+
+    Call recover() first, and then open_for_append().
 
     Args:
-        folder: has them.
-        path: where that is, for people.
-        file_bytes: of each file; a larger entry gets one of its own.
-        new_mark: returns random bytes.
+        directory: the log's files.
+        path: the directory's path, for error messages.
+        file_bytes: the size of each file. A larger entry gets a file of its own.
+        new_salt: returns the random bytes that identify a new file's records.
     """
 
     def __init__(
         self,
-        folder: Folder,
+        directory: Folder,
         path: Path,
         *,
         file_bytes: int = FILE_BYTES,
         new_mark: Callable[[], bytes] = lambda: os.urandom(MARK_BYTES),
     ) -> None:
-        self._folder = folder
+        self._folder = directory
         self._path = path
         self._file_bytes = file_bytes
         self._new_mark = new_mark
         self._lock = threading.Lock()
-        """Of all but what an append does that has room."""
+        """Guards the set of files. An append that fits into the current file does not take it."""
         self._full: dict[str, tuple[int, int]] = {}
-        """Files that are not written to any more: the last index in each, and its size."""
+        """The last index and the size of each file that is no longer written."""
         self._file: _File | None = None
         self._next: _File | None = None
         self._number = 0
         self._index = 0
         self._before = 0
         self._checksums: dict[int, int] = {}
-        """Of the last record with each index, for those that others may follow."""
+        """The checksum of the last record at each index that a new record may still follow."""
         self.vote = Vote()
-        """The last one that was given."""
+        """The latest hard state."""
         self._owed: Vote | None = None
-        """That one, while it could not be written."""
+        """The hard state that has yet to be written, if any."""
         self.has_failed = False
-        """Nothing can be appended any more."""
+        """Whether a sync has failed, after which every write is refused."""
 
     @property
     def number(self) -> int:
-        """Of the last file."""
+        """The number of the newest file."""
         return self._number
 
     @property
     def mark(self) -> LogMark:
-        """Where the next record goes. Safe while another thread writes."""
+        """The position of the next record. This is safe to read while another thread writes."""
         file = self._file
         if file is None:
             return LogMark()
-        at = file.at  # Before the index, as write() changes it behind that.
-        return LogMark(self._index, int(file.name[:16]), at)
+        offset = file.at  # Read the offset first, because write() updates it after the index.
+        return LogMark(self._index, int(file.name[:16]), offset)
 
     def follow(
         self, after: int, first_file: int = 0, start: LogMark = _BEGINNING
     ) -> list[LogEntry]:
-        """Return all entries behind `after`, and those before them that are there without a gap.
+        """Read the log. Return all entries after `after`, and the contiguous ones before them.
 
         Args:
-            after: entries up to this one are kept elsewhere.
-            first_file: what is in files with lower numbers does not count.
-            start: read on from here; its entry is not behind `after`.
+            after: the last index that the tables already contain.
+            first_file: files with lower numbers are obsolete.
+            start: the position at which to start reading. Its index must not exceed `after`.
 
         Raises:
-            GcsError: one is missing.
+            GcsError: an entry is missing.
         """
         files = []
-        # No number is used again, though all files may be gone since.
+        # File numbers are never reused, even if all files have been deleted.
         self._number = max(0, first_file - 1, start.file)
         try:
             for name in sorted(filter(_NAME.fullmatch, self._folder.names())):
@@ -255,28 +255,30 @@ class FileLog:
                     self._full[name] = (after, self._file_bytes)
                     continue
                 data = self._folder.read(name)
-                at = start.at if number == start.file else FILE_HEAD_BYTES
-                files.append(LogFile(name, sound_records(data, at)))
+                offset = start.at if number == start.file else FILE_HEAD_BYTES
+                files.append(LogFile(name, sound_records(data, offset)))
                 last = files[-1].records[-1].index if files[-1].records else -1
                 self._full[name] = (last, len(data))
-            run = unbroken(files, after)
+            records = unbroken(files, after)
         except BrokenLogError as error:
             raise damaged(self._path, str(error)) from error
         except OSError as error:
             raise GcsUnavailableError(f"{self._path} can't be read: {error}") from error
-        votes = (record.vote for file in files for record in file.records if record.is_vote)
-        self.vote = max(votes, key=lambda vote: (vote.term, vote.voter != b""), default=Vote())
-        if run:
-            self._index, self._before = run[-1].index, run[-1].checksum
-            self._checksums = {record.index: record.checksum for record in run}
-            self._write_again(files, run[-1], after)
-        return [record.entry for record in run if not record.is_vote]
+        hard_states = (record.vote for file in files for record in file.records if record.is_vote)
+        self.vote = max(
+            hard_states, key=lambda state: (state.term, state.voter != b""), default=Vote()
+        )
+        if records:
+            self._index, self._before = records[-1].index, records[-1].checksum
+            self._checksums = {record.index: record.checksum for record in records}
+            self._write_again(files, records[-1], after)
+        return [record.entry for record in records if not record.is_vote]
 
     def _write_again(self, files: Sequence[LogFile], last: Record, after: int) -> None:
-        """Bring the last write to disk: nobody knows whether the life before had come to that.
+        """Rewrite and sync the records that the previous process may not have synced.
 
-        What the kernel has in its memory alone counts for it as written where a sync has failed.
-        That may be several records, of which none is in the tables.
+        After a failed sync, the kernel treats pages as clean that exist only in memory. The last
+        write may have had several records, none of which is in the tables.
         """
         (file,) = (file for file in files if any(record is last for record in file.records))
         start = next((each.start for each in file.records if each.index >= after), last.start)
@@ -286,30 +288,31 @@ class FileLog:
             self._folder.write(name, start, data)
             self._folder.sync(name)
         except OSError as error:
-            text = f"{self._path / name} can't be brought to disk: {error}"
+            text = f"{self._path / name} can't be synced to disk: {error}"
             raise GcsUnavailableError(text) from error
 
     def lead(self, after: int) -> None:
-        """Begin to append to a file of this life, behind `after` and all that was returned.
+        """Start a new file. The next entry follows `after` and all entries that recover() returned.
 
         Raises:
-            GcsUnavailableError: there is no room; try again.
+            GcsUnavailableError: the disk is full. The caller may retry.
         """
         with self._lock:
             if after > self._index:
                 self._index, self._before = after, 0
             for name in [name for name, (last, _size) in self._full.items() if last < 0]:
-                self._remove(name)  # Made ahead by an earlier life, or older than the tables.
+                self._remove(name)  # The file was never used, or is older than the tables.
             self._file = self._made(self._file_bytes)
 
     def restart(self, after: int) -> None:
-        """Forget all entries: the next one follows `after`.
+        """Discard all entries. The next entry follows `after`.
 
         Raises:
-            GcsUnavailableError: there is no room; try again.
+            GcsUnavailableError: the disk is full. The caller may retry.
         """
         with self._lock:
-            # The next one, too: who reads them goes by their numbers, and it has a lower one.
+            # Retire the preallocated file too: recovery goes by file numbers, and its number is too
+            # low.
             for file in filter(None, (self._file, self._next)):
                 self._full[file.name] = (-1, file.nbytes)
             self._full = {name: (-1, nbytes) for name, (_last, nbytes) in self._full.items()}
@@ -318,71 +321,77 @@ class FileLog:
         self.lead(after)
 
     def append(self, body: bytes) -> int:
-        """Add an entry of the term of the last vote. See write()."""
+        """Append one entry in the current term, and return its index; see write()."""
         index = self._index + 1
         self.write([LogEntry(index, body, self.vote.term)])
         return index
 
-    def owe(self, vote: Vote) -> None:
-        """Have the voter's new vote written with what comes next, if not before."""
-        self.vote = self._owed = vote
+    def owe(self, hard_state: Vote) -> None:
+        """Set a new hard state, which the next successful write() stores."""
+        self.vote = self._owed = hard_state
 
-    def write(self, entries: Sequence[LogEntry], vote: Vote | None = None) -> None:
-        """Add entries and a vote; they are there for good when this returns.
+    def write(self, entries: Sequence[LogEntry], hard_state: Vote | None = None) -> None:
+        """Write entries and a hard state, and return once they are durable.
 
         Args:
-            entries: behind the last one; or else those from the first of them on are replaced.
-            vote: the voter's new one, None where that is as it was.
+            entries: consecutive entries. If the log already has the first index, they replace the
+                entries from that index on.
+            hard_state: the new hard state, or None if it is unchanged.
 
         Raises:
-            GcsUnavailableError: there is no room; nothing was added. Try again.
-            LogFailedError: they may have been added. Nothing can be written any more.
+            GcsUnavailableError: the disk is full, and nothing was added. The caller may retry.
+            LogFailedError: the sync failed, so they may have been added. The log accepts no more
+                writes.
         """
         file = self._file
-        assert file is not None, "who appends leads"
+        assert file is not None, "the log is not open for appending"
         if self.has_failed:
-            raise LogFailedError(f"{self._path} takes nothing since the disk has failed")
-        vote = self._owed = vote or self._owed
-        self.vote = vote or self.vote
+            raise LogFailedError(f"{self._path} accepts no writes, because a sync has failed")
+        hard_state = self._owed = hard_state or self._owed
+        self.vote = hard_state or self.vote
         replaces = bool(entries) and entries[0].index <= self._index
         if replaces and file.at > FILE_HEAD_BYTES:
             file = self._begin_next(0)
-        data, checksums = self._packed(file, entries, vote)
+        data, checksums = self._packed(file, entries, hard_state)
         if file.at + len(data) > file.nbytes:
             file = self._begin_next(len(data) + _VOTE_BYTES)
-            data, checksums = self._packed(file, entries, vote)
+            data, checksums = self._packed(file, entries, hard_state)
         try:
             self._folder.write(file.name, file.at, data)
         except OSError as error:
-            # What is there of it lies where the next one goes.
+            # The next write overwrites whatever part of this one reached the file.
             raise GcsUnavailableError(f"{self._path} can't be written: {error}") from error
         try:
             self._folder.sync(file.name)
         except OSError as error:
             self.has_failed = True
-            raise LogFailedError(f"{self._path} can't be brought to disk: {error}") from error
+            raise LogFailedError(f"{self._path} can't be synced to disk: {error}") from error
         self._owed = None
         self._checksums.update(checksums)
         self._index, self._before = checksums[-1]
         file.at += len(data)
 
     def _packed(
-        self, file: _File, entries: Sequence[LogEntry], vote: Vote | None
+        self, file: _File, entries: Sequence[LogEntry], hard_state: Vote | None
     ) -> tuple[bytes, list[tuple[int, int]]]:
-        """Return records for a place in a file, and the index and the checksum of each."""
-        index, before = self._index, self._before
+        """Serialize records for the end of a file. Also return the index and checksum of each."""
+        index, previous_checksum = self._index, self._before
         if entries and entries[0].index <= index:
             index = entries[0].index - 1
-            before = self._checksums.get(index, 0)
-        if vote is None and file.at == FILE_HEAD_BYTES and self.vote.term:
-            vote = self.vote
-        records = [] if vote is None else [LogEntry(index, vote.voter, vote.term, VOTE)]
+            previous_checksum = self._checksums.get(index, 0)
+        if hard_state is None and file.at == FILE_HEAD_BYTES and self.vote.term:
+            hard_state = self.vote
+        records = (
+            [] if hard_state is None else [LogEntry(index, hard_state.voter, hard_state.term, VOTE)]
+        )
         parts: list[bytes] = []
         checksums: list[tuple[int, int]] = []
-        for place, entry in enumerate((*records, *entries)):
-            data, before = packed(file.mark, entry, before=before, place=place)
+        for position, entry in enumerate((*records, *entries)):
+            data, previous_checksum = packed(
+                file.mark, entry, before=previous_checksum, place=position
+            )
             parts.append(data)
-            checksums.append((entry.index, before))
+            checksums.append((entry.index, previous_checksum))
         return b"".join(parts), checksums
 
     def _begin_next(self, nbytes: int) -> _File:
@@ -392,20 +401,20 @@ class FileLog:
             if self._next is not None and FILE_HEAD_BYTES + nbytes > self._next.nbytes:
                 self._remove(self._next.name)
                 self._next = None
-            after = self._next or self._made(max(self._file_bytes, FILE_HEAD_BYTES + nbytes))
+            next_file = self._next or self._made(max(self._file_bytes, FILE_HEAD_BYTES + nbytes))
             self._full[file.name] = (self._index, file.nbytes)
-            self._file, self._next = after, None
-            return after
+            self._file, self._next = next_file, None
+            return next_file
 
     def _made(self, nbytes: int) -> _File:
         self._number += 1
-        made = _File(f"{self._number:016}.log", self._new_mark(), nbytes)
+        file = _File(f"{self._number:016}.log", self._new_mark(), nbytes)
         try:
-            self._folder.make(made.name, file_head(made.mark), nbytes)
+            self._folder.make(file.name, file_head(file.mark), nbytes)
         except OSError as error:
             text = f"{self._path} has no room for the next file of its log: {error}"
             raise GcsUnavailableError(text) from error
-        return made
+        return file
 
     def _remove(self, name: str) -> None:
         try:
@@ -415,30 +424,31 @@ class FileLog:
         self._full.pop(name, None)
 
     def compact(self, index: int) -> None:
-        """Entries up to this one are not needed any more: delete files; make the next one ahead.
+        """Delete the files that have no entry after `index`, and preallocate the next file.
 
         Raises:
-            GcsUnavailableError: there will be no room for long.
+            GcsUnavailableError: the disk is too full for the next file.
         """
         with self._lock:
             for old in [old for old in list(self._checksums) if old < index]:
                 self._checksums.pop(old, None)
-            kept = sum(nbytes for _last, nbytes in self._full.values())
+            retained_bytes = sum(nbytes for _last, nbytes in self._full.values())
             if self._file is not None and self._file.at == FILE_HEAD_BYTES:
-                kept = 0  # The last vote may be in the file before it.
+                retained_bytes = 0  # The latest hard state may be only in the previous file.
             for name, (last, nbytes) in list(self._full.items()):
-                if kept <= _KEPT_FILES * self._file_bytes or last > index:
+                if retained_bytes <= _KEPT_FILES * self._file_bytes or last > index:
                     break
                 self._remove(name)
-                kept -= nbytes
+                retained_bytes -= nbytes
             if self._next is None and self._file is not None:
                 self._next = self._made(self._file_bytes)
 
     def close(self, *, is_over: bool = False) -> None:
-        """Append no more.
+        """Close the files.
 
         Args:
-            is_over: no entry is needed any more; who follows goes on behind them all the same.
+            delete: whether to delete them too, because no entry is needed any more. The next
+                process still continues at the following index.
         """
         with self._lock:
             self._file = self._next = None

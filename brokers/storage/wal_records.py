@@ -1,14 +1,14 @@
-"""The records of a log: bytes that say themselves whether they are whole, and what came before.
+"""The record format of the write-ahead log, and the detection of torn writes and corruption.
 
-What    A file begins with its mark, eight random bytes, and so does each record in it: behind a
-        damaged one the next is found by them, and no value that looks like a record is taken for
-        one. The checksum of a record covers the one of the record before it. sound_records() reads
-        a file; unbroken() says what several of them hold together. What was torn when the power
-        went had not been acknowledged, so the log ends before it. Of a write of several records any
-        part may be there, and each says how many of that write come before it; one that is missing
-        before a later write was written whole once, and is damage. A record is an entry, or a vote,
-        which has the index of the entry before it.
-Never   opens a file; knows what an entry means.
+A file's header contains a salt of eight random bytes, and each of its records starts with the same
+salt. A reader can thus find the next record after a damaged one, and never mistakes a stored value
+for a record. Each record's checksum covers the previous record's checksum. A record holds a log
+entry or a hard state; a hard state carries the index of the entry before it.
+
+A write that was torn by a power loss was never acknowledged, so the log simply ends before it. Any
+part of such a write may have reached the disk, so each record states its position within its write.
+A record that is missing before a later write was once durable, which means corruption. Corruption
+of the very last write can't be told from a torn write.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ VERSION = 1
 MARK_BYTES = 8
 _MAGIC = b"zray log"
 _FILE = struct.Struct("<8sHxx8sI")
-"""Magic, version, mark, crc32 of these."""
+"""The file header: magic, version, salt, and the crc32 of these."""
 
 FILE_HEAD_BYTES = _FILE.size
 _CHECKED = struct.Struct("<8sI")
-"""Mark, and crc32 of all that follows."""
+"""The start of a record: the salt, and the crc32 of the rest of the record."""
 
 _HEAD = struct.Struct("<IIHHQQ")
-"""Checksum of the record before, bytes of the body, kind, place in its write, index, term."""
+"""The previous record's checksum, the body's size, kind, position in the write, index and term."""
 
 _PLACE_MAX = 0xFFFF
 
@@ -42,12 +42,12 @@ _BODY_AT = _CHECKED.size + _HEAD.size
 
 
 class BrokenLogError(GcsError):
-    """A record is missing that was whole once; the message names it."""
+    """A record that was once durable is missing. The message names it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One of them, from `start` to `end` of its file; `place` others of its write are before it."""
+    """A record at offsets `start` to `end` of its file, and at `position` within its write."""
 
     entry: LogEntry
     place: int
@@ -58,106 +58,107 @@ class Record:
 
     @property
     def index(self) -> int:
-        """Of the entry, or of the one before a vote."""
+        """The entry's index. For a hard state, the index of the entry before it."""
         return self.entry.index
 
     @property
     def is_vote(self) -> bool:
-        """Whether it is a vote."""
         return self.entry.kind == VOTE
 
     @property
     def previous(self) -> int:
-        """The index of the entry before it."""
+        """The index of the entry before this record."""
         return self.entry.index - (not self.is_vote)
 
     @property
     def vote(self) -> Vote:
-        """The vote that it is."""
+        """The hard state that this record holds."""
         return Vote(self.entry.term, self.entry.body)
 
 
 class LogFile(NamedTuple):
-    """What one file holds."""
+    """The intact records of one file."""
 
     name: str
     records: Sequence[Record]
 
 
-def file_head(mark: bytes) -> bytes:
-    """Return what a file begins with."""
-    head = _FILE.pack(_MAGIC, VERSION, mark, 0)[:-4]
-    return head + zlib.crc32(head).to_bytes(4, "little")
+def file_head(salt: bytes) -> bytes:
+    """Return the header of a file."""
+    header = _FILE.pack(_MAGIC, VERSION, salt, 0)[:-4]
+    return header + zlib.crc32(header).to_bytes(4, "little")
 
 
-def packed(mark: bytes, entry: LogEntry, *, before: int, place: int = 0) -> tuple[bytes, int]:
-    """Return a record's bytes and its checksum.
+def packed(salt: bytes, entry: LogEntry, *, before: int, place: int = 0) -> tuple[bytes, int]:
+    """Return a serialized record and its checksum.
 
     Args:
-        mark: of the file.
-        entry: or a vote, in the same form.
-        before: the checksum of the record before.
-        place: how many are before it in the same write.
+        salt: the file's salt.
+        entry: a log entry, or a hard state in the form of one.
+        previous_checksum: the checksum of the previous record.
+        position: the number of records before this one in the same write.
     """
     body, place = entry.body, min(place, _PLACE_MAX)
-    head = _HEAD.pack(before, len(body), entry.kind, place, entry.index, entry.term)
-    checksum = zlib.crc32(body, zlib.crc32(head))
-    return b"".join((_CHECKED.pack(mark, checksum), head, body)), checksum
+    header = _HEAD.pack(before, len(body), entry.kind, place, entry.index, entry.term)
+    checksum = zlib.crc32(body, zlib.crc32(header))
+    return b"".join((_CHECKED.pack(salt, checksum), header, body)), checksum
 
 
 def sound_records(data: bytes, start: int = FILE_HEAD_BYTES) -> list[Record]:
-    """Return all whole records of a file in their order, whatever is between them.
+    """Return the intact records of a file in order, skipping damaged bytes between them.
 
     Args:
-        data: the file.
-        start: where one of them begins; those before it are left out.
+        data: the file's content.
+        start: the offset of the first record to read.
 
     Raises:
-        BrokenLogError: its head is damaged.
-        GcsError: a newer release has written it.
+        BrokenLogError: the file's header is damaged.
+        GcsError: a newer release wrote the file.
     """
-    head = data[:FILE_HEAD_BYTES]
-    if zlib.crc32(head[:-4]).to_bytes(4, "little") != head[-4:]:
+    header = data[:FILE_HEAD_BYTES]
+    if zlib.crc32(header[:-4]).to_bytes(4, "little") != header[-4:]:
         if data[FILE_HEAD_BYTES:].strip(b"\0"):
             raise BrokenLogError("its first bytes are damaged")
-        return []  # The machine went down while it was made.
-    _magic, version, mark, _checksum = _FILE.unpack(head)
+        return []  # The machine went down while the file was being created.
+    _magic, version, salt, _checksum = _FILE.unpack(header)
     if version != VERSION:
         raise GcsError(f"it has format {version}, and this release knows {VERSION}")
     records: list[Record] = []
-    at = start
-    while at >= 0:
-        record = _record_at(data, mark, at)
-        # Behind a torn record that held a copy of this file there are whole ones, but old ones.
+    offset = start
+    while offset >= 0:
+        record = _record_at(data, salt, offset)
+        # A torn record whose body is a copy of this file exposes intact but old records.
         if record is not None and (not records or _is_later(record, records)):
             records.append(record)
-            at = record.end
+            offset = record.end
         else:
-            at = data.find(mark, at + 1)
+            offset = data.find(salt, offset + 1)
     return records
 
 
 def _is_later(record: Record, records: Sequence[Record]) -> bool:
     if not record.is_vote:
         return record.index > records[-1].index
-    votes = (one.vote for one in reversed(records) if one.is_vote)
-    last = next(votes, Vote())
+    hard_states = (earlier.vote for earlier in reversed(records) if earlier.is_vote)
+    last = next(hard_states, Vote())
     is_new = (record.entry.term, record.entry.body != b"") > (last.term, last.voter != b"")
     return is_new and record.index >= records[-1].index
 
 
-def _record_at(data: bytes, mark: bytes, at: int) -> Record | None:
-    if len(data) < at + _BODY_AT or not data.startswith(mark, at):
+def _record_at(data: bytes, salt: bytes, offset: int) -> Record | None:
+    if len(data) < offset + _BODY_AT or not data.startswith(salt, offset):
         return None
-    _mark, checksum = _CHECKED.unpack_from(data, at)
-    before, length, kind, place, index, term = _HEAD.unpack_from(data, at + _CHECKED.size)
-    end = at + _BODY_AT + length
-    if zlib.crc32(data[at + _CHECKED.size : end]) != checksum or end > len(data):
+    _salt, checksum = _CHECKED.unpack_from(data, offset)
+    previous_checksum, length, kind, position, index, term = _HEAD.unpack_from(
+        data, offset + _CHECKED.size
+    )
+    end = offset + _BODY_AT + length
+    if zlib.crc32(data[offset + _CHECKED.size : end]) != checksum or end > len(data):
         return None
     if kind not in (ENTRY, VOTE, VOTERS):
         raise GcsError(f"it has a record of kind {kind}, which this release does not know")
-    entry = LogEntry(index, data[at + _BODY_AT : end], term, kind)
-    return Record(entry, place, before, checksum, at, end)
+    entry = LogEntry(index, data[offset + _BODY_AT : end], term, kind)
+    return Record(entry, position, previous_checksum, checksum, offset, end)
 
 
 def _follows(record: Record, last: Record) -> bool:
@@ -165,37 +166,39 @@ def _follows(record: Record, last: Record) -> bool:
 
 
 def _is_torn(rest: Sequence[Record], index: int) -> bool:
-    """Whether these, the last of a file, are of one write whose first behind `index` is torn."""
+    """Return whether a file's last records are one write whose start after `index` is torn."""
     missing = rest[0].previous - index
     return rest[0].place >= max(1, missing) and all(record.place for record in rest)
 
 
 def unbroken(files: Sequence[LogFile], after: int) -> list[Record]:
-    """Return the last records that follow each other without a gap, older ones among them.
+    """Return the last run of contiguous records, which may start before `after`.
 
     Args:
-        files: in the order in which they were begun.
-        after: entries up to this index are kept elsewhere: one that is missing is no damage.
+        files: the files in order of creation.
+        after: the last index that the tables contain. Records up to it may be missing.
 
     Raises:
-        BrokenLogError: one behind `after` is missing, and a later one is there.
+        BrokenLogError: a record after `after` is missing, and a later one is intact.
     """
     run: list[Record] = []
     gap = f"the log's first record is missing, {after + 1}"
     last = LogFile("", ())
     for file in files:
         while file.records and run and file.records[0].previous < run[-1].index:
-            # It was refused, or no majority had it: another entry came in its place.
+            # A later file replaces this entry, which was refused or never committed.
             run.pop()
         while file.records and run and run[-1].is_vote and not _follows(file.records[0], run[-1]):
-            run.pop()  # One that could not be written whole either.
-        for at, record in enumerate(file.records):
+            run.pop()  # This hard state belongs to a write that failed too.
+        for position, record in enumerate(file.records):
             if not run or not _follows(record, run[-1]):
-                if _is_torn(file.records[at:], run[-1].index if run else after):
+                if _is_torn(file.records[position:], run[-1].index if run else after):
                     break
                 if run:
-                    place = f"{last.name}, behind byte {run[-1].end}"
-                    gap = f"record {run[-1].index + 1} of the log is damaged or missing ({place})"
+                    location = f"{last.name}, behind byte {run[-1].end}"
+                    gap = (
+                        f"record {run[-1].index + 1} of the log is damaged or missing ({location})"
+                    )
                 run = []
             run.append(record)
             last = file

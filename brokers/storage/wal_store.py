@@ -1,11 +1,36 @@
-"""The tables of the GCS behind a log: a commit is an entry there, and comes into the tables later.
+"""The GCS's store: a write-ahead log in front of LMDB, which doubles as the Raft log.
 
-What    commit() appends what was worked out to the log, and is over when that is on disk. Where
-        others vote, append() brings an entry to disk, and apply() makes its changes once a majority
-        has it. These are read from memory until checkpoint() has brought them into the tables, many
-        at once, with the index of the last entry in the same transaction: opened again, the store
-        goes on behind that index, and those who watch find the changes of the life before.
-Never   works out a change; writes to the tables what is not in the log.
+The GCS must make every change durable before it replies. An append to the write-ahead log (wal.py)
+takes half as long as an LMDB commit, so a change passes through three stages:
+
+1. Logged. append() writes Raft entries and the hard state to the log and syncs it.
+2. Applied. Once Raft has committed an entry, apply() adds its changes to a memtable. Reads consult
+   the memtables first and then LMDB.
+3. Checkpointed. Once a second another thread calls checkpoint(), which swaps the memtable for an
+   empty one and writes it to LMDB in one transaction, together with the index of its last entry.
+
+commit() combines the first two stages for a store that has no other Raft members.
+
+Log compaction happens here. checkpoint() deletes the log files that LMDB has made redundant, which
+keeps the log at 8 to 20 MB. apply() limits the in-memory log to 16 MiB; a follower that lags
+further receives a snapshot, which replace() installs.
+
+Invariants: LMDB contains only committed entries, and a checkpoint drops a memtable only after LMDB
+has it. If the memtable exceeds 64 MiB, writers wait for a checkpoint (backpressure).
+
+On opening, the store replays the log after LMDB's index. It starts reading about 2,000 entries
+earlier to refill the watch history, so that watchers need not read their ranges again.
+
+Failures:
+
+- If the disk is full, a write raises GcsUnavailableError and has no effect. Reads still work.
+- If a sync fails, the process must end, because the kernel may have dropped the data. The next
+  process rewrites the last records.
+- A torn last write was never acknowledged and is ignored. A gap before a later write raises
+  DamagedError, which recovery.py handles.
+
+After a clean close LMDB has all changes. Unless other members need the log, it is deleted, and
+releases without a write-ahead log can open the directory. After a crash they refuse it.
 """
 
 from __future__ import annotations
@@ -35,35 +60,35 @@ from .watch_history import History, HistoryWatch
 _T = TypeVar("_T")
 
 ENTRIES_BYTES_MAX = 16 << 20
-"""Entries are kept in memory for voters that lack some of them; who lacks more gets the tables."""
+"""The size limit of the in-memory log. A follower that lags further gets a snapshot."""
 
 RECALLED = 2_000
-"""So many entries that are in the tables already are read again, for who watches: 50 ms."""
+"""The number of checkpointed entries to reread on opening, for watchers. This takes 50 ms."""
 
 LATE_BYTES_MAX = 64 << 20
-"""So much may wait in memory: then a commit waits for the tables, too."""
+"""If the memtable exceeds this size, a write first waits for a checkpoint."""
 
 
 class Tables(Writable, Protocol):
-    """What is behind the log."""
+    """The store into which the log is checkpointed."""
 
     @property
     def index(self) -> int:
-        """Of the last entry that is in them."""
+        """The index of the last checkpointed entry."""
         ...
 
     @property
     def place(self) -> bytes:
-        """What was given with that index."""
+        """The opaque metadata that was stored with `index`."""
         ...
 
     @property
     def is_stuck(self) -> bool:
-        """Whether nothing can be read or written any more."""
+        """Whether every read and write fails until reopen()."""
         ...
 
     def reopen(self) -> None:
-        """Make it possible again to read and write."""
+        """Make the tables usable again after a failed write."""
         ...
 
     def names(self) -> list[str]:
@@ -71,30 +96,30 @@ class Tables(Writable, Protocol):
         ...
 
     def reader(self) -> Reader:
-        """See Store.reader."""
+        """Return a consistent view; see Store.reader."""
         ...
 
     def close(self, *, sync: bool = True) -> None:
-        """Give the tables free."""
+        """Close the tables."""
         ...
 
     def commit(
         self, changes: Sequence[Change], *, index: int | None = None, place: bytes = b""
     ) -> None:
-        """Make changes, and remember the index of their entry. See Writable.commit."""
+        """Commit changes together with the index of their last entry; see Writable.commit."""
         ...
 
     def replace(self, rows: Iterable[Row], revision: int, *, index: int, place: bytes) -> None:
-        """Have these rows and no others."""
+        """Replace all rows atomically."""
         ...
 
 
 @frozen
 class _Place:
-    """What the tables keep with the index of their last entry.
+    """The metadata that LMDB stores with the index of its last entry.
 
-    `term` is that entry's. What is in files of the log before `first_file` does not count: the
-    tables were replaced since. `start` is where to read on.
+    `term` is that entry's term. Log files before `first_file` are obsolete, because a snapshot has
+    replaced the tables since. `start` is the position from which to replay the log.
     """
 
     term: int = 0
@@ -103,8 +128,8 @@ class _Place:
     start: LogMark = LogMark()
 
     def pack(self) -> bytes:
-        vote = self.vote
-        return packb((self.term, vote.term, vote.voter, self.first_file, *self.start))
+        hard_state = self.vote
+        return packb((self.term, hard_state.term, hard_state.voter, self.first_file, *self.start))
 
     @classmethod
     def unpack(cls, packed: bytes) -> _Place:
@@ -116,7 +141,7 @@ class _Place:
 
 @dataclass(slots=True)
 class _Late:
-    """Changes that are not in the tables, in order, and the last one of each key by its table."""
+    """Applied changes that are not yet in LMDB: all in order, and the last one of each key."""
 
     index: int = 0
     term: int = 0
@@ -126,7 +151,7 @@ class _Late:
     _sorted: dict[str, list[bytes]] = field(default_factory=dict)
 
     def add(self, changes: Sequence[Change], entry: LogEntry) -> None:
-        """Take those of one entry."""
+        """Add the changes of one entry."""
         self.index, self.term = entry.index, entry.term
         self.nbytes += len(entry.body)
         self.changes += changes
@@ -141,30 +166,32 @@ class _Late:
         rows = self.rows.get(table, {})
         keys = self._sorted.setdefault(table, [])
         if len(keys) < len(rows):
-            keys += islice(rows, len(keys), None)  # Those that came last: no key ever goes.
+            # Keys are never removed, so the new ones come last.
+            keys += islice(rows, len(keys), None)
             keys.sort()
         return map(keys.__getitem__, range(bisect_left(keys, start), len(keys)))
 
     def find(self, table: str, key: bytes) -> Change | None:
-        """Return the last change of a key."""
+        """Return the last change of a key, or None."""
         rows = self.rows.get(table)
         return None if rows is None else rows.get(key)
 
 
 class LoggedStore:
-    """See the module's docstring, and store.Store.
+    """The Store interface on a write-ahead log and the tables into which it is checkpointed.
 
-    One thread commits and reads; another one may call checkpoint().
+    One thread commits and reads, and another one may call checkpoint().
 
     Args:
-        tables: written by nobody else.
-        log: nobody has asked it for anything yet.
-        has_voters: entries that are not in the tables may not be committed: apply() says which are.
-        history_len_max: changes kept for watchers.
-        history_bytes_max: memory of these changes.
+        tables: the tables, which must have no other writer.
+        log: a log that has not been read yet.
+        has_voters: whether Raft manages the log. If so, logged entries may be uncommitted and wait
+            for apply(). Otherwise they are applied at once.
+        history_len_max: the number of changes retained for watchers.
+        history_bytes_max: the memory limit for these changes.
 
     Raises:
-        GcsError: entries of the log are missing, or the tables can't be read.
+        GcsError: log entries are missing, or the tables can't be read.
     """
 
     def __init__(
@@ -179,56 +206,59 @@ class LoggedStore:
         self._tables = tables
         self._log = log
         self._lock = threading.Lock()
-        """Of what both threads change in memory."""
+        """Guards the in-memory state that both threads change."""
         self._writing = threading.Lock()
-        """Of the tables."""
+        """Serializes writes to the tables."""
         self._new, self._old = _Late(), _Late()
-        """What has come since the last checkpoint began, and what that one writes."""
+        """The memtable for new changes, and the one that the running checkpoint writes."""
         self.around_commit: AbstractContextManager[object] = nullcontext()
-        """Entered for as long as commit() may wait for the disk."""
+        """A context manager that is entered while a write may wait for the disk."""
         self.is_stuck = False
-        """Whether the tables can't be opened any more: this process can do no more than end."""
+        """Whether the tables can't be reopened, so that this process must end."""
         self.keeps_log = has_voters
-        """Whether others may want to know what this log has, after an orderly end too."""
+        """Whether to keep the log after a clean close, because other members may need it."""
         self._leads = False
         self._read_log(history_len_max, history_bytes_max)
         if not has_voters:
             self.apply(self.entries.last)
         try:
             self._lead()
-        except GcsUnavailableError as error:  # It can be read; each commit tries again.
+        except GcsUnavailableError as error:  # Reads still work, and each commit retries.
             print(f"nothing can be written now: {error}", flush=True)
 
     def _read_log(self, history_len_max: int, history_bytes_max: int) -> None:
-        """Take over what the life before has left in the log."""
+        """Recover the entries, the hard state and the watch history from the log."""
         self._revision = self._tables.revision
-        place = _Place.unpack(self._tables.place)
+        metadata = _Place.unpack(self._tables.place)
         index = self._tables.index
-        entries = self._log.follow(index, place.first_file, place.start)
-        self._marks = deque([place.start])
-        self._first_file = place.first_file
-        self.vote = max(self._log.vote, place.vote, key=lambda vote: (vote.term, bool(vote.voter)))
-        """The last one that was given here."""
-        known = [
+        entries = self._log.follow(index, metadata.first_file, metadata.start)
+        self._marks = deque([metadata.start])
+        self._first_file = metadata.first_file
+        self.vote = max(
+            self._log.vote, metadata.vote, key=lambda state: (state.term, bool(state.voter))
+        )
+        """The latest term and vote of this member."""
+        checkpointed = [
             changes for entry in entries if entry.index <= index if (changes := changes_of(entry))
         ]
-        if known and known[-1][-1].revision != self._revision:
-            known = []  # Somebody has written to the tables alone since.
-        since = known[0][0].revision - 1 if known else self._revision
+        if checkpointed and checkpointed[-1][-1].revision != self._revision:
+            checkpointed = []  # The tables have since been written without the log.
+        since = checkpointed[0][0].revision - 1 if checkpointed else self._revision
         self._history = History(since, history_len_max, history_bytes_max)
-        for changes in known:
+        for changes in checkpointed:
             self._history.extend(changes)
         self.applied = index
-        """The index of the last entry whose changes were made."""
-        self.entries = Entries(index, place.term)
-        """Those behind `applied`, and the last ones before them."""
+        """The index of the last applied entry."""
+        self.entries = Entries(index, metadata.term)
+        """The in-memory log: all unapplied entries and the latest applied ones."""
         self.worked_out: tuple[bytes, Sequence[Change]] = b"", ()
-        """The body of an entry that was made here, and its changes: they need no unpacking."""
+        """The body and the changes of the entry that this member last proposed, which saves parsing
+        it."""
         self.entries.append([entry for entry in entries if entry.index > index])
 
     @property
     def revision(self) -> int:
-        """The revision of the last change; 0 for a store that never had one."""
+        """The revision of the last change, or 0 if there was none."""
         return self._revision
 
     @property
@@ -239,11 +269,11 @@ class LoggedStore:
     # ------------------------------------------------------------------------------------ commits
 
     def commit(self, changes: Sequence[Change]) -> None:
-        """Make changes that were worked out already. See Writable.commit.
+        """Log and apply changes in one step; see Writable.commit.
 
         Raises:
-            GcsUnavailableError: there is no room; none was made.
-            GcsError: the disk has failed. They may have been made, which the next life will see.
+            GcsUnavailableError: the disk is full. No change was made.
+            GcsError: the sync failed. The next process may find the changes in the log.
         """
         if not changes:
             return
@@ -262,39 +292,39 @@ class LoggedStore:
         if not self._leads:
             self._lead()
 
-    def append(self, entries: Sequence[LogEntry], vote: Vote | None = None) -> None:
-        """Bring entries and a vote to disk; apply() makes the changes.
+    def append(self, entries: Sequence[LogEntry], hard_state: Vote | None = None) -> None:
+        """Make entries and a hard state durable, without applying the entries.
 
         Args:
-            entries: behind those in the log, or in the place of some that are not committed.
-            vote: a new one.
+            entries: entries that follow those in the log, or replace uncommitted ones.
+            hard_state: the new hard state, or None if it is unchanged.
 
         Raises:
-            GcsUnavailableError: there is no room; nothing was added. Try again.
-            GcsError: the disk has failed. They may have been added, which the next life will see.
+            GcsUnavailableError: the disk is full, and nothing was added. The caller may retry.
+            GcsError: the sync failed. The next process may find the entries in the log.
         """
-        if vote is not None:
-            self.vote = vote
-            self._log.owe(vote)
+        if hard_state is not None:
+            self.vote = hard_state
+            self._log.owe(hard_state)
         with self.around_commit:
             self._make_ready()
             self._log.write(entries)
 
     def apply(self, index: int) -> list[Change]:
-        """Make the changes of all entries up to this one, which are committed; returns them."""
-        made: list[Change] = []
+        """Apply the entries up to this committed index, and return their changes."""
+        applied_changes: list[Change] = []
         for entry in self.entries.since(self.applied):
             if entry.index > index:
                 break
             body, changes = self.worked_out
             if entry.body is body:
-                self.worked_out = b"", ()  # It may be large.
+                self.worked_out = b"", ()  # Release them, as they may be large.
             else:
                 changes = changes_of(entry)
             self._take(changes, entry)
-            made += changes
+            applied_changes += changes
         self.entries.forget(self.applied, ENTRIES_BYTES_MAX)
-        return made
+        return applied_changes
 
     def _check_next(self, changes: Sequence[Change]) -> None:
         if changes[0].revision != self._revision + 1:
@@ -318,10 +348,10 @@ class LoggedStore:
         self._leads = True
 
     def checkpoint(self) -> None:
-        """Bring into the tables, and to disk, what is in the log alone. May take long.
+        """Write the applied changes to the tables and compact the log. This may take long.
 
         Raises:
-            GcsUnavailableError: there is no room; what is late stays in the log and in memory.
+            GcsUnavailableError: the disk is full. The changes stay in the log and in memory.
         """
         with self._writing:
             self._bring_late()
@@ -329,24 +359,26 @@ class LoggedStore:
 
     def _bring_late(self) -> None:
         with self._lock:
-            if not self._old.index:  # Else the last attempt has failed.
+            if not self._old.index:  # Otherwise the last checkpoint failed, so retry its memtable.
                 self._new, self._old = _Late(), self._new
-            old = self._old
-            place = _Place(old.term, self.vote, self._first_file, self._start_for(old.index))
-        if old.index:
-            self._commit_late(old, place)
+            memtable = self._old
+            metadata = _Place(
+                memtable.term, self.vote, self._first_file, self._start_for(memtable.index)
+            )
+        if memtable.index:
+            self._commit_late(memtable, metadata)
             with self._lock:
                 self._old = _Late()
 
-    def _commit_late(self, late: _Late, place: _Place) -> None:
+    def _commit_late(self, memtable: _Late, metadata: _Place) -> None:
         try:
-            self._tables.commit(late.changes, index=late.index, place=place.pack())
+            self._tables.commit(memtable.changes, index=memtable.index, place=metadata.pack())
         except GcsUnavailableError:
             if not self._tables.is_stuck:
                 raise
             self._reopen()
-            if self._tables.index < late.index:  # Else the write that failed has come through.
-                self._tables.commit(late.changes, index=late.index, place=place.pack())
+            if self._tables.index < memtable.index:  # Otherwise the failed write did succeed.
+                self._tables.commit(memtable.changes, index=memtable.index, place=metadata.pack())
 
     def _reopen(self) -> None:
         try:
@@ -356,37 +388,37 @@ class LoggedStore:
             raise
 
     def _start_for(self, index: int) -> LogMark:
-        """Return where who opens the store reads on, with some entries before this one."""
-        mark = self._log.mark
-        if mark.last > self._marks[-1].last:
-            self._marks.append(mark)
+        """Return the position from which to replay: at least REPLAYED_ENTRIES before this index."""
+        position = self._log.mark
+        if position.last > self._marks[-1].last:
+            self._marks.append(position)
         while len(self._marks) > 1 and self._marks[1].last <= index - RECALLED:
             self._marks.popleft()
         return self._marks[0]
 
     def _keep_vote(self) -> None:
-        """Have it in the tables: the log is about to go."""
-        before = _Place.unpack(self._tables.place)
-        place = _Place(before.term, self.vote, self._first_file, before.start)
-        if place != before:
-            self._tables.commit((), index=self._tables.index, place=place.pack())
+        """Store the hard state in the tables, because the log may be about to be deleted."""
+        stored = _Place.unpack(self._tables.place)
+        metadata = _Place(stored.term, self.vote, self._first_file, stored.start)
+        if metadata != stored:
+            self._tables.commit((), index=self._tables.index, place=metadata.pack())
 
     def replace(self, rows: Iterable[Row], revision: int, *, index: int, term: int) -> None:
-        """Have the rows that another voter has; the log goes on behind them.
+        """Install a snapshot. The log continues after its last entry.
 
         Args:
-            rows: all there are.
-            revision: of the last change.
-            index: of the last entry in them.
-            term: of that one.
+            rows: all rows of all tables.
+            revision: the revision of the snapshot's last change.
+            index: the index of the snapshot's last entry.
+            term: the term of that entry.
 
         Raises:
-            GcsUnavailableError: there is no room; all is as it was.
+            GcsUnavailableError: the disk is full. Nothing was changed.
         """
         with self._writing:
             first_file = self._log.number + 1
-            place = _Place(term, self.vote, first_file)
-            self._tables.replace(rows, revision, index=index, place=place.pack())
+            metadata = _Place(term, self.vote, first_file)
+            self._tables.replace(rows, revision, index=index, place=metadata.pack())
             self._first_file = first_file
             self._marks = deque([LogMark()])
             with self._lock:
@@ -398,36 +430,37 @@ class LoggedStore:
             try:
                 self._log.restart(index)
                 self._leads = True
-            except GcsUnavailableError as error:  # The rows are there; each write tries again.
+            # The snapshot is installed, and each write retries.
+            except GcsUnavailableError as error:
                 print(f"nothing can be written now: {error}", flush=True)
 
     # -------------------------------------------------------------------------------------- reads
 
     def names(self) -> set[str]:
         """Return the names of all tables."""
-        late = self._late()
-        return {*late[0].rows, *late[1].rows, *self._tables.names()}
+        memtables = self._late()
+        return {*memtables[0].rows, *memtables[1].rows, *self._tables.names()}
 
     def changes_since(self, revision: int) -> list[Change]:
         """Return all changes after a revision.
 
         Raises:
-            GcsCompactedError: some are no longer kept.
+            GcsCompactedError: some of them have been compacted.
         """
         with self._lock:
             return self._history.since(self._history.number_of(revision + 1))
 
     def _late(self) -> tuple[_Late, _Late]:
-        """Return what is not in the tables, the newest first.
+        """Return the memtables, the newest first.
 
-        To be looked at before the tables are: what a checkpoint takes away from here it has brought
-        there before.
+        Call this before reading the tables. A checkpoint drops a memtable only after writing it, so
+        this order misses no change.
         """
         with self._lock:
             return self._new, self._old
 
     def _read(self, read: Callable[[], _T]) -> _T:
-        """Read the tables, which refuse everything after a failed write until they are reopened."""
+        """Read the tables, and reopen them if a failed write has left them stuck."""
         try:
             return read()
         except GcsUnavailableError:
@@ -440,8 +473,8 @@ class LoggedStore:
 
     def get(self, table: str, key: bytes) -> Entry | None:
         """Return the entry under `key`, or None."""
-        new, old = self._late()
-        change = new.find(table, key) or old.find(table, key)
+        active, flushing = self._late()
+        change = active.find(table, key) or flushing.find(table, key)
         if change is not None:
             return _entry(change)
         return self._read(lambda: self._tables.get(table, key))
@@ -449,20 +482,20 @@ class LoggedStore:
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
     ) -> Snapshot:
-        """Return a range in key order. See State.scan."""
-        late, end = self._late_rows(table, prefix, limit, after)
-        # Each that is deleted here may stand among those that are found there.
-        gone = sum(entry is None for entry in late.values())
-        most = None if limit is None else limit + gone
-        below = self._read(lambda: self._tables.scan(table, prefix, most, after=after))
-        if not late:
-            return Snapshot(self._revision, below.entries, more=below.more)
-        if below.more and (end is None or below.entries[-1][0] < end):
-            end = below.entries[-1][0]
-        found = {**dict(below.entries), **late}
+        """Return a range in key order; see State.scan."""
+        buffered, end = self._late_rows(table, prefix, limit, after)
+        # Each deletion in the memtables may hide one row of the tables, so read that many more.
+        deletions = sum(entry is None for entry in buffered.values())
+        stored_limit = None if limit is None else limit + deletions
+        stored = self._read(lambda: self._tables.scan(table, prefix, stored_limit, after=after))
+        if not buffered:
+            return Snapshot(self._revision, stored.entries, more=stored.more)
+        if stored.more and (end is None or stored.entries[-1][0] < end):
+            end = stored.entries[-1][0]
+        merged = {**dict(stored.entries), **buffered}
         rows = sorted(
             (key, entry)
-            for key, entry in found.items()
+            for key, entry in merged.items()
             if entry is not None and (end is None or key <= end)
         )
         is_cut = limit is not None and len(rows) > limit
@@ -471,51 +504,51 @@ class LoggedStore:
     def _late_rows(
         self, table: str, prefix: bytes, limit: int | None, after: bytes
     ) -> tuple[dict[bytes, Entry | None], bytes | None]:
-        """Return what of a range is not in the tables, None for what was deleted.
+        """Return the memtables' rows in a range, with None for a deleted key.
 
-        Where that is more than the limit, it ends with the key that is returned too.
+        If they exceed the limit, also return the key at which they were cut short.
         """
-        new, old = self._late()
+        active, flushing = self._late()
         start = max(prefix, after + b"\0" if after else b"")
-        found: dict[bytes, Entry | None] = {}
-        left = limit
-        for key in merge(new.keys(table, start), old.keys(table, start)):
+        rows: dict[bytes, Entry | None] = {}
+        remaining = limit
+        for key in merge(active.keys(table, start), flushing.keys(table, start)):
             if not key.startswith(prefix):
                 break
-            if key in found:
+            if key in rows:
                 continue
-            change = new.find(table, key) or old.find(table, key)
+            change = active.find(table, key) or flushing.find(table, key)
             assert change is not None
-            found[key] = _entry(change)
-            if left is not None and change.value is not None:
-                if not left:
-                    return found, key
-                left -= 1
-        return found, None
+            rows[key] = _entry(change)
+            if remaining is not None and change.value is not None:
+                if not remaining:
+                    return rows, key
+                remaining -= 1
+        return rows, None
 
     def reader(self) -> Reader:
-        """Return the store as it is now. See Store.reader."""
+        """Return a consistent view of the store; see Store.reader."""
         return _LoggedReader(self._late(), lambda: self._read(self._tables.reader))
 
     def watch(
         self, table: str, prefix: bytes = b"", from_revision: int | None = None
     ) -> HistoryWatch:
-        """Watch a range. See Store.watch."""
+        """Watch a range; see Store.watch."""
         start = self._revision + 1 if from_revision is None else from_revision
         number = self._history.number_of(start)
         return HistoryWatch(self._history, self._lock, table, prefix, number)
 
     def compact(self, revision: int) -> None:
-        """Forget the changes up to and including `revision`. See Store.compact."""
+        """Drop the history up to and including `revision`; see Store.compact."""
         if revision > self._revision:
             raise GcsError(f"revision {revision} is in the future; now is {self._revision}")
         self._history.compact(revision)
 
     def close(self, *, sync: bool = True) -> None:
-        """Give all files free.
+        """Close all files.
 
         Args:
-            sync: bring all into the tables first, so that any release can open them.
+            sync: whether to checkpoint first, so that any release can open the tables.
         """
         try:
             with self._writing:
@@ -524,25 +557,25 @@ class LoggedStore:
                 if sync:
                     self._keep_vote()
             self._log.close(is_over=sync and not self.keeps_log)
-        except GcsError as error:  # The log is there still, and is read by who opens it next.
+        except GcsError as error:  # The log is intact, and the next process replays it.
             print(f"the last changes stay in the log: {error}", flush=True)
         self._tables.close(sync=sync)
 
 
 class _LoggedReader:
-    """Looks into memory first, and then into the tables, where a checkpoint may have come since."""
+    """Reads the memtables first, and then the tables, which a checkpoint may since have updated."""
 
-    __slots__ = ("_late", "_open", "_reader")
+    __slots__ = ("_memtables", "_open", "_reader")
 
-    def __init__(self, late: tuple[_Late, _Late], open_tables: Callable[[], Reader]) -> None:
-        self._late = late
+    def __init__(self, memtables: tuple[_Late, _Late], open_tables: Callable[[], Reader]) -> None:
+        self._memtables = memtables
         self._open = open_tables
         self._reader: Reader | None = None
 
     def get(self, table: str, key: bytes) -> Entry | None:
         """Return the entry under `key`, or None."""
-        new, old = self._late
-        change = new.find(table, key) or old.find(table, key)
+        active, flushing = self._memtables
+        change = active.find(table, key) or flushing.find(table, key)
         if change is not None:
             return _entry(change)
         if self._reader is None:
@@ -550,17 +583,15 @@ class _LoggedReader:
         return self._reader.get(table, key)
 
     def __enter__(self) -> Self:
-        """Return the reader itself."""
         return self
 
     def __exit__(self, *exception: object) -> None:
-        """Let go of the tables."""
         if self._reader is not None:
             self._reader.__exit__(*exception)
 
 
 def changes_of(entry: LogEntry) -> list[Change]:
-    """Return the changes that an entry of the log has."""
+    """Parse the changes in a log entry."""
     return [Change(*row) for row in unpackb(entry.body)]
 
 
@@ -577,22 +608,23 @@ def open_logged(
     history_len_max: int = 20_000,
     history_bytes_max: int = 16 << 20,
 ) -> LoggedStore:
-    """Return the store in a directory, whose commits are on disk when they are over.
+    """Open the durable store in a directory.
 
     Raises:
-        GcsUnavailableError: another process holds the directory, or it cannot be written.
-        DamagedError: its files are damaged.
+        GcsUnavailableError: another process holds the directory, or it can't be written.
+        DamagedError: the files are damaged.
     """
     directory = Path(path)
     tables = LmdbStore(directory, durability="disk", history_len_max=0, has_log=True)
     try:
-        folder = directory / LOG_FOLDER
-        if folder.is_file():  # Of a life that did not wait for the disk.
+        wal_path = directory / LOG_FOLDER
+        # This is the marker of a process that ran with durability="process".
+        if wal_path.is_file():
             tables.sync()
-            folder.unlink()
+            wal_path.unlink()
         return LoggedStore(
             tables,
-            FileLog(DiskFolder(folder), folder),
+            FileLog(DiskFolder(wal_path), wal_path),
             has_voters=has_voters,
             history_len_max=history_len_max,
             history_bytes_max=history_bytes_max,

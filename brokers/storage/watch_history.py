@@ -1,8 +1,7 @@
-"""Recent changes of the store, and watches as places in them.
+"""The recent changes of a store, from which watches are served.
 
-What    A bounded list of the changes since the store was opened. A watch holds only a number,
-        its place in the list, so a writer pays the same for one watch or a thousand.
-Never   opens a file; keeps a change that is compacted alive for a slow watch.
+A watch is only a position in one bounded list, so a writer pays the same for one watch as for a
+thousand, and a slow watch keeps no compacted change alive.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ _revision_of = attrgetter("revision")
 
 
 class History:
-    """Recent changes in order, bounded in number and bytes; the oldest go first.
+    """Recent changes in order, limited in number and size. The oldest are dropped first.
 
     Args:
-        revision: the store's at its opening; nothing before it can be watched.
-        len_max: bound of the number of changes; 0: nobody will watch.
-        bytes_max: bound of the memory they take, by estimate.
+        revision: the store's revision when it was opened. Earlier changes can't be watched.
+        len_max: the limit on the number of changes; 0 disables watches.
+        bytes_max: the limit on their estimated memory.
     """
 
     def __init__(self, revision: int, len_max: int, bytes_max: int) -> None:
@@ -38,7 +37,7 @@ class History:
         self._bytes_max = bytes_max
 
     def extend(self, changes: Sequence[Change]) -> None:
-        """Append changes that are committed."""
+        """Append committed changes."""
         if not self._len_max:
             self.dropped += len(changes)
             self.compacted_revision = changes[-1].revision
@@ -49,7 +48,7 @@ class History:
             self._shrink()
 
     def _shrink(self) -> None:
-        # A quarter at a time: dropping from the front of a list moves all the rest of it.
+        # Drop a quarter at a time, because deleting from the front of a list moves all other items.
         cut, size = 0, self.bytes
         while cut < len(self.changes) and (
             len(self.changes) - cut > self._len_max * 3 // 4 or size > self._bytes_max * 3 // 4
@@ -60,7 +59,7 @@ class History:
             self.compact(self.changes[cut - 1].revision)
 
     def compact(self, revision: int) -> None:
-        """Forget the changes up to and including `revision`."""
+        """Drop the changes up to and including `revision`."""
         cut = self._position(revision + 1)
         self.bytes -= sum(map(_change_bytes, self.changes[:cut]))
         del self.changes[:cut]
@@ -68,18 +67,18 @@ class History:
         self.compacted_revision = max(self.compacted_revision, revision)
 
     def restart(self, revision: int) -> None:
-        """Forget all: other tables have taken the place of these."""
+        """Drop all changes, because a snapshot has replaced the tables."""
         self.dropped += len(self.changes)
         self.changes.clear()
         self.bytes = 0
         self.compacted_revision = revision
 
     def _position(self, revision: int) -> int:
-        """Return the place in `changes` of the first one of at least `revision`."""
+        """Return the index in `changes` of the first change at or after `revision`."""
         return bisect_left(self.changes, revision, key=_revision_of)
 
     def number_of(self, revision: int) -> int:
-        """Return the number, counted from the opening, of the first change of `revision`."""
+        """Return the sequence number, since the opening, of the first change of `revision`."""
         if revision <= self.compacted_revision:
             raise GcsCompactedError(
                 f"changes up to revision {self.compacted_revision} are no longer kept, "
@@ -90,7 +89,7 @@ class History:
         return self.dropped + self._position(revision)
 
     def since(self, number: int) -> list[Change]:
-        """Return the changes from the one with this number on."""
+        """Return the changes from this sequence number on."""
         if number < self.dropped:
             raise GcsCompactedError(
                 f"this watch is {self.dropped - number} changes behind what is kept; scan the "
@@ -101,12 +100,12 @@ class History:
 
 
 def _change_bytes(change: Change) -> int:
-    """Estimate the memory of a change: 200 bytes of objects beside its key and value."""
+    """Estimate the memory of a change: its key, its value, and 200 bytes of overhead."""
     return 200 + len(change.key) + (len(change.value) if change.value is not None else 0)
 
 
 class HistoryWatch:
-    """The changes of one range from a place in the history on; see store.Watch."""
+    """A watch on one range of a History; see store.Watch."""
 
     def __init__(
         self,
@@ -123,7 +122,7 @@ class HistoryWatch:
         self._number: int | None = number
 
     def events(self) -> list[Change]:
-        """Return the changes since the last call. See Watch.events."""
+        """Return the changes since the last call; see Watch.events."""
         if self._number is None:
             raise GcsError(f"this watch of {self._table!r} is closed; watch again")
         with self._lock:
@@ -136,5 +135,5 @@ class HistoryWatch:
         ]
 
     def close(self) -> None:
-        """Give up the watch."""
+        """Cancel the watch."""
         self._number = None

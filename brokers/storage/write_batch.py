@@ -1,9 +1,4 @@
-"""The tables as writes have left them that are not committed yet.
-
-What    Overlay reads through to the store, and works out what each write changes, with its
-        revision. write() commits at once.
-Never   commits by itself.
-"""
+"""A batch of uncommitted writes, with reads that fall through to the store."""
 
 from __future__ import annotations
 
@@ -15,11 +10,11 @@ from .store import CHANGES_MAX, Change, Entry, Put, Snapshot, Writable, Write
 
 
 class Overlay:
-    """See the module's docstring.
+    """Turns writes into changes with revisions. The caller commits `changes`.
 
     Args:
-        store: whatever is committed; nobody else writes to it while this is used.
-        read: reads one of its keys; None: by itself.
+        store: the committed tables, which must not change while the batch is in use.
+        read: reads one committed key. The default is `store.get`.
     """
 
     __slots__ = ("_entries", "_read", "_store", "changes", "nbytes", "revision")
@@ -33,70 +28,70 @@ class Overlay:
         self.revision = store.revision
         self.changes: list[Change] = []
         self.nbytes = 0
-        """Of the keys and values of all changes."""
+        """The total size of the keys and values of all changes."""
 
     def get(self, table: str, key: bytes) -> Entry | None:
         """Return the entry under `key`, or None."""
-        place = (table, key)
-        if place not in self._entries:
-            # A rule reads what its writes then replace: the second look costs nothing.
-            self._entries[place] = self._read(table, key)
-        return self._entries[place]
+        full_key = (table, key)
+        if full_key not in self._entries:
+            # Cache the entry: a handler usually reads a key before it writes it.
+            self._entries[full_key] = self._read(table, key)
+        return self._entries[full_key]
 
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
     ) -> Snapshot:
-        """Return entries in key order. See store.State.scan."""
-        late = {
+        """Return entries in key order; see State.scan."""
+        buffered = {
             key: entry
             for (name, key), entry in self._entries.items()
             if name == table and key.startswith(prefix) and key > after
         }
-        # Each that is deleted here may stand among those that are found there.
-        gone = sum(entry is None for entry in late.values())
-        below = self._store.scan(
-            table, prefix, None if limit is None else limit + gone, after=after
+        # Each deletion in the batch may hide one row of the store, so read that many more.
+        deletions = sum(entry is None for entry in buffered.values())
+        stored = self._store.scan(
+            table, prefix, None if limit is None else limit + deletions, after=after
         )
-        found: dict[bytes, Entry | None] = {**dict(below.entries), **late}
-        rows = sorted((key, entry) for key, entry in found.items() if entry is not None)
-        if below.more:
-            end = below.entries[-1][0]
+        merged: dict[bytes, Entry | None] = {**dict(stored.entries), **buffered}
+        rows = sorted((key, entry) for key, entry in merged.items() if entry is not None)
+        if stored.more:
+            end = stored.entries[-1][0]
             rows = [(key, entry) for key, entry in rows if key <= end]
         is_cut = limit is not None and len(rows) > limit
-        return Snapshot(self.revision, tuple(rows[:limit]), more=below.more or is_cut)
+        return Snapshot(self.revision, tuple(rows[:limit]), more=stored.more or is_cut)
 
     def write(self, writes: Sequence[Write]) -> None:
-        """Do the writes of one command; those that change nothing are left out.
+        """Add the writes of one command, omitting deletions of missing keys.
 
         Raises:
-            GcsError: it names one key twice; nothing was written.
+            GcsError: the writes name one key twice. None of them was added.
         """
-        places = [(one.table, one.key) for one in writes]
-        if len(places) > 1 and len(set(places)) < len(places):
-            # Both changes would carry one revision, and a watcher could not order them.
+        full_keys = [(operation.table, operation.key) for operation in writes]
+        if len(full_keys) > 1 and len(set(full_keys)) < len(full_keys):
+            # Both changes would have the same revision, so a watcher could not order them.
             raise GcsError("a command that writes one key twice is refused: merge the two")
-        kept = 0
-        for one, place in zip(writes, places, strict=True):
-            before = self.get(*place)
-            value = one.value if isinstance(one, Put) else None
-            if before is None and value is None:
+        count = 0
+        for operation, full_key in zip(writes, full_keys, strict=True):
+            previous = self.get(*full_key)
+            value = operation.value if isinstance(operation, Put) else None
+            if previous is None and value is None:
                 continue
-            if kept % CHANGES_MAX == 0:
+            if count % CHANGES_MAX == 0:
                 self.revision += 1
-            kept += 1
+            count += 1
             revision = self.revision
-            created = revision if before is None else before.create_revision
-            self._entries[place] = None if value is None else Entry(value, created, revision)
-            self.changes.append(Change(revision, one.table, one.key, value, created))
-            self.nbytes += len(one.key) + (0 if value is None else len(value))
+            created = revision if previous is None else previous.create_revision
+            self._entries[full_key] = None if value is None else Entry(value, created, revision)
+            self.changes.append(Change(revision, operation.table, operation.key, value, created))
+            self.nbytes += len(operation.key) + (0 if value is None else len(value))
 
 
 def write(store: Writable, writes: Sequence[Write]) -> None:
-    """Commit writes of which none depends on another.
+    """Commit independent writes at once.
 
     Raises:
-        GcsError: a key is named twice, or the store can't be written; nothing was.
+        GcsError: a key is named twice, or the store can't be written. Nothing was committed.
     """
-    overlay = Overlay(store)
-    overlay.write(writes)
-    store.commit(overlay.changes)
+    batch = Overlay(store)
+    batch.write(writes)
+    store.commit(batch.changes)

@@ -1,9 +1,8 @@
-"""A store whose disk may be full: what it does not take is kept in memory, and written later.
+"""A wrapper around a store that buffers commits in memory while the disk is full.
 
-What    WriteBehind has the interface of the store behind it. A commit that the disk refuses happens
-        in memory, where all who read find it; flush() brings it to disk when there is room again.
-        What may not be lost with this process is written to `store` itself, which refuses it.
-Never   keeps more than its bound: beyond it commits are refused, as the disk refuses them.
+Reads see the buffered changes, and flush() writes them once the disk has space. A full buffer
+refuses commits, as the disk does. Data that must survive this process has to be written directly to
+`store`, which refuses it instead of buffering it.
 """
 
 from __future__ import annotations
@@ -22,22 +21,22 @@ _T = TypeVar("_T")
 
 
 class WriteBehind:
-    """See the module's docstring.
+    """A store with a write-behind buffer for a full disk.
 
     Args:
-        store: the one behind; written by nobody else in the tables that are written here.
-        bytes_max: bound of what is kept in memory.
+        store: the underlying store. The tables that are written here must have no other writer.
+        bytes_max: the size limit of the buffer.
     """
 
     def __init__(self, store: LmdbStore, *, bytes_max: int = LATE_BYTES_MAX) -> None:
         self.store = store
         self._bytes_max = bytes_max
         self._late: dict[tuple[str, bytes], Change] = {}
-        """The last change of each key that waits, in the order in which they happened."""
+        """The last buffered change of each key, in order of occurrence."""
         self._late_bytes = 0
         self._revision = 0
         self._late_since = 0
-        """The revision of the store behind when the first of them came."""
+        """The underlying store's revision when the buffering began."""
 
     @property
     def revision(self) -> int:
@@ -46,16 +45,16 @@ class WriteBehind:
 
     @property
     def late(self) -> int:
-        """How many keys wait for room on the disk."""
+        """The number of keys that wait for disk space."""
         return len(self._late)
 
     # -- writing ---------------------------------------------------------------------------------
 
     def commit(self, changes: Sequence[Change]) -> None:
-        """Make changes that were worked out already. See Writable.commit.
+        """Commit changes, or buffer them if the disk is full; see Writable.commit.
 
         Raises:
-            GcsUnavailableError: the disk takes nothing, and too much waits for it already.
+            GcsUnavailableError: both the disk and the buffer are full.
         """
         if not self._late:
             try:
@@ -75,21 +74,21 @@ class WriteBehind:
         nbytes = sum(len(change.value) for change in changes if change.value is not None)
         if nbytes and self._late_bytes + nbytes > self._bytes_max:
             raise GcsUnavailableError(
-                f"{nbytes} bytes for the tables of this node are refused: its disk takes none, and"
-                f" {self._late_bytes} bytes wait for it already, where {self._bytes_max} are the"
-                " most. Make room on the disk"
+                f"{nbytes} bytes for the tables of this node are refused: its disk accepts"
+                f" no writes, and {self._late_bytes} bytes are already buffered, with a"
+                f" limit of {self._bytes_max}. Make room on the disk"
             ) from error
 
     def _keep(self, change: Change) -> None:
-        place = (change.table, change.key)
-        before = self._late.pop(place, None)
-        self._late_bytes -= 0 if before is None else len(before.value or b"")
+        full_key = (change.table, change.key)
+        previous = self._late.pop(full_key, None)
+        self._late_bytes -= 0 if previous is None else len(previous.value or b"")
         self._late_bytes += len(change.value or b"")
         self._revision = change.revision
-        self._late[place] = change
+        self._late[full_key] = change
 
     def flush(self) -> bool:
-        """Write what waits, where the disk takes it now; returns whether nothing waits any more."""
+        """Try to write the buffered changes, and return whether the buffer is now empty."""
         if self.store.is_stuck:
             try:
                 self.store.reopen()
@@ -107,7 +106,7 @@ class WriteBehind:
         return True
 
     def _renumbered(self) -> list[Change]:
-        """Return what waits with the next revisions of the store behind, which was written to."""
+        """Return the buffered changes, renumbered to follow the store's current revision."""
         changes = []
         for revision, change in enumerate(self._late.values(), self.store.revision + 1):
             is_new = change.create_revision > self._late_since
@@ -126,30 +125,30 @@ class WriteBehind:
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
     ) -> Snapshot:
-        """Return a range in key order. See State.scan."""
-        late = {
+        """Return a range in key order; see State.scan."""
+        buffered = {
             key: _entry(change)
             for (name, key), change in self._late.items()
             if name == table and key.startswith(prefix) and key > after
         }
-        if not late:
+        if not buffered:
             return self.on_disk(lambda: self.store.scan(table, prefix, limit, after=after))
-        found: dict[bytes, Entry | None] = dict(
+        stored: dict[bytes, Entry | None] = dict(
             self.on_disk(lambda: self.store.scan(table, prefix, after=after)).entries
         )
-        rows = sorted((key, each) for key, each in (found | late).items() if each is not None)
-        kept = tuple(rows if limit is None else rows[:limit])
-        return Snapshot(self.revision, kept, more=len(kept) < len(rows))
+        rows = sorted((key, each) for key, each in (stored | buffered).items() if each is not None)
+        entries = tuple(rows if limit is None else rows[:limit])
+        return Snapshot(self.revision, entries, more=len(entries) < len(rows))
 
-    def on_disk(self, use: Callable[[], _T]) -> _T:
-        """Use the store behind; where it refuses all since an earlier write, open it anew first."""
+    def on_disk(self, operation: Callable[[], _T]) -> _T:
+        """Call `operation`. If a failed write has left the store stuck, reopen it and retry."""
         try:
-            return use()
+            return operation()
         except GcsUnavailableError:
             if not self.store.is_stuck:
                 raise
             self.store.reopen()
-            return use()
+            return operation()
 
 
 def _entry(change: Change) -> Entry | None:

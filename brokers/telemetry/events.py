@@ -1,11 +1,9 @@
-"""The ring of scheduling events of one node: what happened, newest kept.
+"""A bounded ring of one node's scheduling events, stored on disk.
 
-What    Events are [kind, time, *values], with the names of the values in one table by kind.
-        record() and record_batch() only queue; flush() writes what is queued to disk. Beyond
-        the cap the oldest batches go, and statistics() counts them. Batches that workers have
-        packed are stored as they came and opened by queries only.
-Never   reads a clock (times are arguments, in seconds) or grows without bound.
-Spec    docs/explanation/architecture.md, "The GCS and lineage".
+An event is [kind, time, *values], and a table gives the names of each kind's values. record() and
+record_batch() only queue, and flush() writes to disk. Beyond the limit the oldest batches are
+dropped and counted. Batches from workers are stored as they arrive, and only queries parse them.
+This module reads no clock: times are arguments, in seconds.
 """
 
 from __future__ import annotations
@@ -27,22 +25,22 @@ from zray.protocol.events import EVENT_FIELDS, named
 
 from ..storage.lmdb_env import Durability, LmdbEnvironment, StoreError, translated
 
-# crc32 of the rest, time of the flush, number of events; then the packed events
+# The header of a stored batch: the crc32 of the rest, the time of the flush, the number of events.
 _HEAD = struct.Struct(">IdI")
 _NUMBER = struct.Struct(">Q")
 
 _RUN_LEN_MAX = 512
-"""Events packed together: what a query must unpack to see one of them."""
+"""The maximum number of events per batch, all of which a query must parse to see one."""
 
 _READ_BYTES = 64 * 1024
-"""Read from disk in one step, or a batch more."""
+"""A read from disk ends with the batch that exceeds this size."""
 
 Scalar = bytes | str | int | float | bool | None
 
 
 @frozen
 class SchedulingEvent:
-    """One event. `number` counts all events of this node since its ring was made."""
+    """One event. `number` counts all events of this node since its ring was created."""
 
     number: int
     kind: str
@@ -52,9 +50,10 @@ class SchedulingEvent:
 
 @frozen
 class EventStatistics:
-    """Snapshot of a ring, in events unless it says otherwise.
+    """The counters of a ring, in events unless the name says otherwise.
 
-    `dropped` were pushed out by newer ones, since the ring was made (on disk) or opened (queued).
+    `dropped` counts the events that newer ones displaced: from the disk since the ring was created,
+    and from the queue since it was opened.
     """
 
     recorded: int
@@ -66,10 +65,10 @@ class EventStatistics:
 
 
 def packed_len(packed: bytes) -> int:
-    """Return how many events a packed batch has, from its first bytes.
+    """Return the number of events in a packed batch, from its header.
 
     Raises:
-        GcsError: it does not begin as a msgpack array.
+        GcsError: the batch does not start as a msgpack array.
     """
     first = packed[0] if packed else 0
     if first & 0xF0 == 0x90:
@@ -85,16 +84,16 @@ class EventRing:
     """The newest events of one node, on disk.
 
     Args:
-        path: directory of the ring, made if need be; one process at a time may open it.
-        len_max: cap of the number of events kept on disk.
-        pending_len_max: cap of the number queued between two flushes; beyond it the oldest
-            queued batch goes, and is counted.
+        path: the ring's directory, which is created if necessary. Only one process may open it.
+        len_max: the limit on the number of events on disk.
+        pending_len_max: the limit on the number of queued events. Beyond it the oldest are dropped
+            and counted.
         fields: the names of each kind's values.
         durability: see LmdbEnvironment.
 
     Raises:
-        GcsUnavailableError: another process holds the directory, or it cannot be written.
-        GcsError: its files are damaged.
+        GcsUnavailableError: another process holds the directory, or it can't be written.
+        GcsError: the files are damaged.
     """
 
     def __init__(
@@ -128,9 +127,9 @@ class EventRing:
                 cursor = txn.cursor()
                 if not cursor.last():
                     return 0, 0
-                following = _number(cursor.key()) + _event_len(cursor.value())
+                end = _number(cursor.key()) + _event_len(cursor.value())
                 cursor.first()
-                return _number(cursor.key()), following
+                return _number(cursor.key()), end
         except StoreError as error:
             raise translated(error, self._directory.path) from error
 
@@ -140,12 +139,12 @@ class EventRing:
         """Queue one event.
 
         Args:
-            kind: a kind of the table of fields.
-            at_s: when it happened, in seconds of the clock that flush() and select() use.
-            values: one for each name of the kind.
+            kind: a key of the table of fields.
+            at_s: the event's time, in seconds on the clock that flush() and select() use.
+            values: one value for each name of the kind.
 
         Raises:
-            GcsError: the kind is unknown or the number of values does not fit it.
+            GcsError: the kind is unknown, or the number of values does not match it.
         """
         names = self._fields.get(kind)
         if names is None or len(names) != len(values):
@@ -157,12 +156,12 @@ class EventRing:
                 self._shed_oldest()
 
     def record_batch(self, packed: bytes) -> None:
-        """Queue events that were packed elsewhere: one msgpack array of [kind, time, *values].
+        """Queue a packed batch: one msgpack array of [kind, time, *values].
 
-        Only the first bytes are looked at, so that it costs the same for 1 and for 10 000 events.
+        Only the header is read, so the cost does not depend on the number of events.
 
         Raises:
-            GcsError: it is no msgpack array.
+            GcsError: the batch is not a msgpack array.
         """
         batch_len = packed_len(packed)
         if not batch_len:
@@ -174,7 +173,7 @@ class EventRing:
                 self._shed_oldest()
 
     def _shed_oldest(self) -> None:
-        """Drop a quarter of the queue: nobody has flushed for too long, or the disk is full."""
+        """Drop the oldest quarter of a queue that has overflowed, for example on a full disk."""
         cut, rest = 0, self._pending_len
         while cut < len(self._pending) and rest > self._pending_len_max * 3 // 4:
             rest -= _pending_event_len(self._pending[cut])
@@ -184,13 +183,13 @@ class EventRing:
         del self._pending[:cut]
 
     def flush(self, now: float) -> None:
-        """Write what is queued, and drop the oldest events beyond the cap.
+        """Write the queued events, and drop the oldest ones beyond the limit.
 
         Args:
-            now: the time, which bounds the time of everything queued from above.
+            now: the current time, which must not precede any queued event.
 
         Raises:
-            GcsUnavailableError: the disk is full or broken; what was queued stays queued.
+            GcsUnavailableError: the disk is full or broken. The events stay queued.
         """
         if not self._pending:
             return
@@ -208,131 +207,131 @@ class EventRing:
             self._flushes += 1
 
     def _write(self, batches: list[bytes], now: float) -> tuple[int, int]:
-        """Commit batches, return the bounds of what is then on disk."""
-        first, following = self._first, self._next
+        """Commit batches, and return the new bounds of the event numbers on disk."""
+        first, end = self._first, self._next
         try:
             with self._directory.environment().begin(write=True) as txn:
                 for packed in batches:
-                    head = _HEAD.pack(0, now, packed_len(packed))[4:]
-                    checksum = zlib.crc32(packed, zlib.crc32(head)).to_bytes(4, "big")
-                    value = b"".join((checksum, head, packed))
-                    txn.put(_NUMBER.pack(following), value, append=True)
-                    following += packed_len(packed)
+                    header = _HEAD.pack(0, now, packed_len(packed))[4:]
+                    checksum = zlib.crc32(packed, zlib.crc32(header)).to_bytes(4, "big")
+                    value = b"".join((checksum, header, packed))
+                    txn.put(_NUMBER.pack(end), value, append=True)
+                    end += packed_len(packed)
                 cursor = txn.cursor()
-                while following - first > self._len_max and cursor.first():
+                while end - first > self._len_max and cursor.first():
                     first = _number(cursor.key()) + _event_len(cursor.value())
                     cursor.delete()
         except StoreError as error:
             raise translated(error, self._directory.path) from error
-        return first, following
+        return first, end
 
     # ------------------------------------------------------------------------------------ queries
 
     def select(
         self, *, kind: str | None = None, since: float | None = None, limit: int = 1000
     ) -> list[SchedulingEvent]:
-        """Return the newest events that fit, oldest first, including what is not flushed yet.
+        """Return the newest matching events, including unflushed ones, the oldest first.
 
         Args:
-            kind: only this kind.
-            since: only events of this time or later, in seconds.
-            limit: how many at most.
+            kind: selects only this kind.
+            since: selects only events at or after this time, in seconds.
+            limit: the maximum number of events.
         """
-        chosen: list[SchedulingEvent] = []
+        selected: list[SchedulingEvent] = []
         for first, flushed_at, packed in self.packed():
             if since is not None and flushed_at < since:
                 break
-            fitting = [
+            matching = [
                 event
                 for event in self.opened(first, packed)
                 if kind in (None, event.kind) and (since is None or event.at_s >= since)
             ]
-            chosen += reversed(fitting)
-            if len(chosen) >= limit:
+            selected += reversed(matching)
+            if len(selected) >= limit:
                 break
-        return chosen[:limit][::-1]
+        return selected[:limit][::-1]
 
     def packed(self) -> Iterator[tuple[int, float, bytes]]:
-        """Yield (number of the first event, time of the flush, packed events), newest first.
+        """Yield (first event number, time of the flush, packed events), the newest batch first.
 
-        Nothing is open between two steps: who reads may pause as long as it likes, and misses what
-        the ring drops meanwhile.
+        No transaction stays open between items, so the caller may pause for any time. It then
+        misses the events that the ring drops meanwhile.
         """
         with self._disk_lock, self._queue_lock:
-            # Under the lock of flush(): an event is either queued here or on disk.
-            pending, following = list(_batches(self._pending)), self._next
-        numbers = accumulate(map(packed_len, pending), initial=following)
+            # This holds the lock of flush(), so each event is either queued or on disk.
+            pending, end = list(_batches(self._pending)), self._next
+        numbers = accumulate(map(packed_len, pending), initial=end)
         for number, packed in reversed(list(zip(numbers, pending, strict=False))):
             yield number, math.inf, packed
-        while following > 0:
-            batches = self._on_disk_before(following)
+        while end > 0:
+            batches = self._on_disk_before(end)
             for number, value in batches:
                 checksum, flushed_at, _ = _HEAD.unpack_from(value)
                 intact = checksum == zlib.crc32(memoryview(value)[4:])
                 yield number, flushed_at, value[_HEAD.size :] if intact else b""
-            following = batches[-1][0] if batches else 0
+            end = batches[-1][0] if batches else 0
 
-    def _on_disk_before(self, following: int) -> list[tuple[int, bytes]]:
-        """Return some batches, the last of which ends before event ``following``, newest first."""
-        found: list[tuple[int, bytes]] = []
+    def _on_disk_before(self, end: int) -> list[tuple[int, bytes]]:
+        """Return some batches that start before event number `end`, the newest first."""
+        batches: list[tuple[int, bytes]] = []
         nbytes = 0
         try:
             with self._directory.environment().begin() as txn:
                 cursor = txn.cursor()
-                if cursor.set_range(_NUMBER.pack(following)):
+                if cursor.set_range(_NUMBER.pack(end)):
                     cursor.prev()
                 else:
                     cursor.last()
                 for key, value in cursor.iterprev():
-                    if _number(key) >= following:  # There is none before it.
+                    if _number(key) >= end:  # There is no earlier batch.
                         break
-                    found.append((_number(key), value))
+                    batches.append((_number(key), value))
                     nbytes += len(value)
                     if nbytes > _READ_BYTES:
                         break
         except StoreError as error:
             raise translated(error, self._directory.path) from error
-        return found
+        return batches
 
     def opened(self, first: int, packed: bytes) -> list[SchedulingEvent]:
-        """Return the events of a batch of packed(), oldest first."""
+        """Parse a batch from packed() into its events, the oldest first."""
         return self._events(first, self._unpack(first, packed))
 
-    def news(self, mark: int | None, limit: int) -> tuple[int, int, list[tuple[int, bytes]]]:
-        """Return what has come since a mark, unopened: that costs little, however much there is.
+    def news(self, cursor: int | None, limit: int) -> tuple[int, int, list[tuple[int, bytes]]]:
+        """Return the batches since a cursor without parsing them, which is cheap for any amount.
+
+        The result is the next cursor, the number of omitted events, and (first event number, packed
+        events) for each batch, the oldest first. The first batch may start before the cursor.
 
         Args:
-            mark: the number of the first event that is new; None: all are.
-            limit: the newest events are enough, about so many.
-
-        Returns the next mark, how many events were left out, and (number of the first event,
-        packed events) of each batch, the oldest first. The first may begin before the mark.
+            cursor: the number of the first new event, or None for all events.
+            limit: the approximate number of events to return. The newest are preferred.
         """
-        following = self.next_number
-        oldest, batches = following, list[tuple[int, bytes]]()
+        end = self.next_number
+        oldest, batches = end, list[tuple[int, bytes]]()
         for number, _flushed_at, packed in self.packed():
-            if following - oldest >= limit or (mark is not None and oldest <= mark):
+            if end - oldest >= limit or (cursor is not None and oldest <= cursor):
                 break
             oldest = number
             if packed:
                 batches.append((number, packed))
-        left_out = 0 if mark is None else max(0, oldest - mark)
-        return following, left_out, batches[::-1]
+        omitted = 0 if cursor is None else max(0, oldest - cursor)
+        return end, omitted, batches[::-1]
 
     @property
     def next_number(self) -> int:
-        """The number that the next event will have."""
+        """The number that the next event will get."""
         return self._next + self._pending_len
 
     def _unpack(self, number: int, packed: bytes) -> list[Any]:
-        """Return the events of a batch; an unreadable one has none, and is counted once."""
+        """Parse a batch. A malformed one yields no events and is counted once."""
         try:
             records = msgpack.unpackb(packed, strict_map_key=False)
         except (ValueError, msgpack.UnpackException):
             records = None
         if isinstance(records, list) and all(map(_is_event, records)):
             return records
-        # A sender's fault must not keep the events of others from being read.
+        # One sender's bad batch must not make the events of others unreadable.
         self._malformed.add(number)
         return []
 
@@ -343,10 +342,9 @@ class EventRing:
             events.append(SchedulingEvent(number, kind, at_s, fields))
         return events
 
-    # ------------------------------------------------------------------------------------ service
+    # -- maintenance -----------------------------------------------------------------------------
 
     def statistics(self) -> EventStatistics:
-        """Return a snapshot of the ring's numbers."""
         with self._disk_lock, self._queue_lock:
             return EventStatistics(
                 recorded=self._next + self._shed + self._pending_len,
@@ -358,15 +356,15 @@ class EventRing:
             )
 
     def checkpoint(self) -> None:
-        """Wait until what was flushed is on disk; a power loss leaves it. Not for a busy thread."""
+        """Block until the flushed events are on disk, so that they survive a power loss."""
         self._directory.checkpoint()
 
     def close(self, now: float, *, sync: bool = True) -> None:
-        """Flush, close and give the directory free.
+        """Flush, close and unlock the directory.
 
         Args:
-            now: the time, as for flush().
-            sync: wait for the disk; see LmdbStore.close.
+            now: the current time, as for flush().
+            sync: whether to wait for the disk; see LmdbStore.close.
         """
         if not self._directory.closed:
             self.flush(now)
@@ -385,7 +383,7 @@ def _event_len(value: bytes) -> int:
 
 
 def _is_event(record: Any) -> bool:
-    """Say whether an unpacked record is [kind, time, *values]."""
+    """Return whether a parsed record has the form [kind, time, *values]."""
     return (
         isinstance(record, list)
         and len(record) >= 2
@@ -399,7 +397,7 @@ def _pending_event_len(item: _Pending) -> int:
 
 
 def _batches(pending: list[_Pending]) -> Iterator[bytes]:
-    """Pack what record() queued into batches, between those that came packed, in order."""
+    """Yield the queue as packed batches in order, packing the runs of single events."""
     run: list[list[Any]] = []
     for item in pending:
         if run and (isinstance(item, bytes) or len(run) == _RUN_LEN_MAX):

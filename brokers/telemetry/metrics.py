@@ -1,8 +1,8 @@
-"""Users' own figures on this node: sums of counters and histograms, last values of gauges.
+"""The user-defined metrics of a node: counters, histograms and gauges.
 
-What    A series is a name with its tags. What processes have added stays when they are gone; a
-        gauge goes with the process that has set it last.
-Never   keeps more than METRIC_SERIES_MAX series: further ones are counted.
+A series is a name with its tags. Counters and histograms are summed over processes and outlive
+them. A gauge is deleted when the process that last set it dies. Updates of series beyond
+METRIC_SERIES_MAX are only counted.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from zray.protocol.metrics import GAUGE
 
 @define
 class Series:
-    """One figure: its row as METRICS has it, and who has changed it last, and when."""
+    """One series: its row in the format of METRICS, and the process and time of its last update."""
 
     row: list[Any]
     process: bytes
@@ -25,35 +25,35 @@ class Series:
 
 
 class Metrics:
-    """The figures of one node."""
+    """All series of one node."""
 
     def __init__(self) -> None:
         self._series: dict[tuple[Any, ...], Series] = {}
         self.left_out = 0
-        """Changes of series beyond the bound."""
+        """The number of updates that were dropped because there were too many series."""
 
     def took(self, process: bytes, rows: Iterable[list[Any]], now: float) -> None:
-        """A process tells what has changed."""
+        """Merge the updates that a process has reported."""
         for row in rows:
             kind, name, _text, tags, boundaries, values = row
             key = (kind, name, tuple(map(tuple, tags)), tuple(boundaries))
-            known = self._series.get(key)
-            if known is None and len(self._series) >= METRIC_SERIES_MAX:
+            series = self._series.get(key)
+            if series is None and len(self._series) >= METRIC_SERIES_MAX:
                 self.left_out += 1
-            elif known is None:
+            elif series is None:
                 self._series[key] = Series(row, process, now)
             else:
                 if kind != GAUGE:
-                    *_, totals = known.row
+                    *_, totals = series.row
                     values[:] = [old + new for old, new in zip(totals, values, strict=True)]
-                known.row, known.process, known.at = row, process, now
+                series.row, series.process, series.at = row, process, now
 
     def process_died(self, process: bytes) -> None:
-        """What it has measured last is true no more."""
+        """Delete the gauges that a dead process was the last to set."""
         for key, series in list(self._series.items()):
             if key[0] == GAUGE and series.process == process:
                 del self._series[key]
 
     def rows(self) -> list[list[Any]]:
-        """Return the row of each series, and when it has changed last: gauges of nodes differ."""
+        """Return each row with the time of its last update, which orders gauges across nodes."""
         return [[*series.row, series.at] for series in self._series.values()]

@@ -1,9 +1,6 @@
-"""What ran on this node and what went wrong there, summed up since it began.
+"""Cumulative statistics of a node: runs per function, and errors and deaths grouped by kind.
 
-What    Functions has a row for each function: how many ran, how many of these raised, and how long
-        all took; rows only grow. Failures has one for each kind of error that user code has raised,
-        and for each kind of death of a worker or actor.
-Never   keeps more than its bounds, or counts task by task: it is told of batches.
+Workers report sums for whole batches, so the node does no work per task. Both tables are bounded.
 """
 
 from __future__ import annotations
@@ -25,7 +22,7 @@ RAISED, WORKER_DIED, ACTOR_DIED = "RAISED", "WORKER_DIED", "ACTOR_DIED"
 
 @define
 class Sums:
-    """Of one function."""
+    """The number of runs and failures of one function, and their total time."""
 
     ran: int = 0
     failed: int = 0
@@ -33,25 +30,25 @@ class Sums:
 
 
 class Functions:
-    """The sums of a node by (name, whether it is a method of an actor)."""
+    """The totals of each function, by (name, whether it is an actor method)."""
 
     def __init__(self) -> None:
         self.by_name: dict[tuple[str, bool], Sums] = {}
 
     def ran(self, name: str, is_method: bool, *, ran: int, failed: int, busy_s: float) -> None:
-        """So many runs have ended, and took so long together."""
-        sums = self.by_name.get((name, is_method))
-        if sums is None:
+        """Add finished runs and their total time."""
+        totals = self.by_name.get((name, is_method))
+        if totals is None:
             name = name[:FUNCTION_NAME_CHARACTERS_MAX]
             if len(self.by_name) >= FUNCTIONS_COUNTED_MAX:
                 name = OTHER
-            sums = self.by_name.setdefault((name, is_method), Sums())
-        sums.ran += ran
-        sums.failed += failed
-        sums.busy_s += busy_s
+            totals = self.by_name.setdefault((name, is_method), Sums())
+        totals.ran += ran
+        totals.failed += failed
+        totals.busy_s += busy_s
 
     def summed(self, rows: Iterable[list[Any]]) -> None:
-        """Add what a worker has summed up: is_tally() says how."""
+        """Add the totals that a worker has reported, in the format that is_task_stats() checks."""
         for name, is_method, ran, failed, busy_s in rows:
             self.ran(name, is_method, ran=ran, failed=failed, busy_s=busy_s)
 
@@ -63,15 +60,15 @@ class Failure:
     Args:
         kind: RAISED, WORKER_DIED or ACTOR_DIED.
         function: the function, method or class.
-        type: of the error.
-        place: file and line that raised.
-        message: of the last one.
-        traceback: of the last one, where it has any.
-        count: how often.
-        first_at: seconds since 1970.
-        last_at: the same.
-        worker: where the last one was.
-        pid: of that.
+        type: the name of the exception's type.
+        place: the file and line that raised.
+        message: the message of the last occurrence.
+        traceback: the traceback of the last occurrence, if it has one.
+        count: the number of occurrences.
+        first_at: the Unix time of the first occurrence.
+        last_at: the Unix time of the last occurrence.
+        worker: the worker of the last occurrence.
+        pid: the pid of that worker.
     """
 
     kind: str
@@ -88,34 +85,34 @@ class Failure:
 
 
 class Failures:
-    """What went wrong on a node, the latest kinds last."""
+    """The errors and deaths on a node by kind, the most recent kind last."""
 
     def __init__(self) -> None:
         self.by_kind: OrderedDict[tuple[str, str, str, str], Failure] = OrderedDict()
         self.left_out = 0
-        """Errors that are in no row."""
+        """The number of errors that no row accounts for."""
 
     def add(self, new: Failure) -> None:
-        """It has happened (again)."""
-        alike = (new.kind, new.function, new.type, new.place)
-        known = self.by_kind.pop(alike, None)
-        if known is not None:
-            new.count += known.count
-            new.first_at = known.first_at
-        self.by_kind[alike] = new
+        """Merge occurrences into their kind's row. Beyond the limit, evict the oldest row."""
+        key = (new.kind, new.function, new.type, new.place)
+        existing = self.by_kind.pop(key, None)
+        if existing is not None:
+            new.count += existing.count
+            new.first_at = existing.first_at
+        self.by_kind[key] = new
         if len(self.by_kind) > ERRORS_KEPT_MAX:
-            _alike, oldest = self.by_kind.popitem(last=False)
+            _key, oldest = self.by_kind.popitem(last=False)
             self.left_out += oldest.count
 
     def raised(self, worker: bytes, pid: int, rows: Iterable[list[Any]], now: float) -> None:
-        """Add what a worker's user code has raised: is_tally() says how."""
-        for function, kind, place, message, traceback, count, at in rows:
-            its = (function, kind, place, message, traceback, count)
-            self.add(Failure(RAISED, *its, min(at, now), now, worker, pid))
+        """Add the errors that a worker has reported, in the format that is_task_stats() checks."""
+        for function, kind, place, message, traceback, count, first_at in rows:
+            fields = (function, kind, place, message, traceback, count)
+            self.add(Failure(RAISED, *fields, min(first_at, now), now, worker, pid))
 
     def died(
         self, kind: str, function: str, reason: str, *, worker: bytes, pid: int, now: float
     ) -> None:
-        """A worker or actor has died, and nobody had wanted it so."""
+        """Record the unexpected death of a worker or an actor."""
         error = "WorkerCrashedError" if kind == WORKER_DIED else "ActorDiedError"
         self.add(Failure(kind, function, error, "", reason, "", 1, now, now, worker, pid))

@@ -82,7 +82,7 @@ def test_tables_of_another_cluster_are_neither_mixed_nor_replaced(
     put(world, emptied, b"newer")
     assert keys(follower) == before
     said = capsys.readouterr().out
-    assert said.count("is not heard") == 1, "it is said once"
+    assert said.count("ignoring the GCS process") == 1, "it is said once"
     assert f"the tables here are those of cluster {HEAD.hex()}" in said
     assert "begin in a new directory" in said
 

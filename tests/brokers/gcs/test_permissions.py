@@ -153,7 +153,7 @@ def test_the_list_of_keys_is_read_by_nodes_and_written_by_authorities() -> None:
     assert names(found) == ["REFUSED", "RANGE", "KV_PUT"]
     assert names(joined().screened(Role.CLIENT, sent)) == ["REFUSED", "REFUSED", "KV_PUT"]
     watch = pack(SOFT, SESSION, 1, [packb(("WATCH", ("keys", b"", 1)))])
-    with pytest.raises(RemoteProtocolError, match="no gateway's to read"):
+    with pytest.raises(RemoteProtocolError, match="a gateway may not read"):
         joined("gateway").screened(Role.GATEWAY, watch)
 
 

@@ -368,7 +368,7 @@ def test_the_only_vote_is_not_given_to_damaged_tables_beside_whole_ones() -> Non
     assert first.voter.consensus.group.voters == {first.voter_id}
     first.store.close()
     first.voter_id = b"anothers"
-    with pytest.raises(GcsError, match=r"voter:1 has a whole copy without one.*gcs recover"):
+    with pytest.raises(GcsError, match=r"voter:1 has an intact copy.*gcs recover"):
         first.open()
 
 

@@ -363,7 +363,7 @@ def test_a_node_is_told_who_leads_and_each_life_has_a_higher_term(gcs, driven):
         one.ask("VOTER_LEAD", voter)
         with pytest.raises(GcsError, match="no voter"):
             one.ask("VOTER_LEAD", bytes(8))
-        with pytest.raises(GcsError, match="the last voter stays"):
+        with pytest.raises(GcsError, match="the last voter can't be removed"):
             one.ask("VOTER_REMOVE", voter)
         gcs.kill()
         gcs.start()
