@@ -54,7 +54,6 @@ class Relief:
                     self._answer(now)
 
     def close(self) -> None:
-        """Stop the thread."""
         self._ended.set()
         self._thread.join()
 

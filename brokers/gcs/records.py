@@ -30,7 +30,6 @@ class Record:
     SCHEMA: ClassVar[int] = 1
 
     def pack(self) -> bytes:
-        """Return the stored form."""
         values = [getattr(self, name) for name in _field_names(type(self))]
         return cast("bytes", msgpack.packb([self.SCHEMA, *values]))
 

@@ -87,7 +87,6 @@ class Watchers:
             del self._ranges[range_key]
 
     def forget(self, peer: bytes) -> None:
-        """Cancel all watches of a peer."""
         for table, prefix in list(self._of_peer.get(peer, ())):
             self.remove(peer, table, prefix)
 

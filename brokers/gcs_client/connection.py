@@ -4,7 +4,7 @@ The head is the node whose GCS process is the leader. Frames travel over the pee
 or, on the head itself, directly to the GCS process. The session is not bound to a link: if the link
 closes or the leader changes, the node dials the head at once and retransmits.
 
-Updates of the GCS's node table go to brokers/peers/membership.py, which decides who is a member.
+Updates of the GCS's node table go to brokers/peers/membership.py, which decides on the members.
 """
 
 from __future__ import annotations

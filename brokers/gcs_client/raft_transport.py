@@ -186,7 +186,6 @@ class VoterLinks:
             self._send_large(address)
 
     def close(self) -> None:
-        """Close the links."""
         self._loop.unwatch(self._links.descriptor)
         self._links.close(0)
 

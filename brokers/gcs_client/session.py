@@ -312,7 +312,6 @@ class GcsSession:
         self._ranges.add(table, prefix, on_range)
 
     def unwatch(self, table: str, prefix: bytes) -> None:
-        """Stop watching a range."""
         self._ranges.remove(table, prefix)
         self._set_watch(Command("UNWATCH", (table, prefix)))
 

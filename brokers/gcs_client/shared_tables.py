@@ -134,8 +134,6 @@ class OwnTables:
     def register_actor(
         self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec, done: Done
     ) -> None:
-        """Register a named actor of a job (in hex). `done` receives whether the name was free."""
-
         def settled(incarnations: int, error: Exception | None) -> None:
             if incarnations or error is not None:
                 done(False, error)
@@ -169,7 +167,6 @@ class OwnTables:
         callback()
 
     def find_actor(self, name: str, namespace: str, add_ref: Hold, done: Done) -> None:
-        """Look up a living actor and add a reference. `done` receives [actor, details] or None."""
         if not self.find_own(name, namespace, add_ref, done, again=self.find_actor):
             done(None, None)
 
@@ -199,11 +196,9 @@ class OwnTables:
         return True
 
     def actor_names(self, namespace: str | None, done: Done) -> None:
-        """List the named actors. `done` receives [namespace, name] for each."""
         done(self._catalog.actor_names(namespace), None)
 
     def kv(self, op: str, arguments: list[Any], done: Done) -> None:
-        """Run one key-value request. `done` receives its result."""
         done(self._catalog.kv(op, arguments), None)
 
     def mark_detached(self, actor: ActorId) -> None:

@@ -150,7 +150,6 @@ class GcsTables:
     def register_actor(
         self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec, done: Done
     ) -> None:
-        """Register a named actor of a job (in hex). `done` receives whether the name was free."""
         record = self._record(actor, class_id, job, details)
         self._registering[actor] = []
         deadline = self._loop.now + ASK_TIMEOUT_S
@@ -223,7 +222,6 @@ class GcsTables:
             self.mark_detached(actor.actor)
 
     def mark_detached(self, actor: ActorId) -> None:
-        """Record a detached actor without a name, so that stored code is kept while it lives."""
         self._marked.add(actor)
         self._tell("TRANSACT", [], [["put", "cluster", detached_key(actor), b""]], [])
 
@@ -279,13 +277,11 @@ class GcsTables:
             self._tell("ACTOR_END", actor, keeps_name, frees=actor)
 
     def free_name(self, actor: ActorId) -> None:
-        """Free the kept name of a dead actor, which has now certainly stopped running."""
         name = self._kept_names.pop(actor, None)
         if name is not None:
             self._tell("NAME_RELEASE", *name, actor, frees=actor)
 
     def after_registration(self, actor: ActorId, callback: Callable[[], None]) -> None:
-        """Call `callback` after the actor's pending registration, or at once if there is none."""
         waiting = self._registering.get(actor)
         if waiting is None:
             callback()
@@ -293,7 +289,6 @@ class GcsTables:
             waiting.append(callback)
 
     def find_actor(self, name: str, namespace: str, add_ref: Hold, done: Done) -> None:
-        """Look up a living actor and add a reference. `done` receives [actor, details] or None."""
         if self._own.find_own(name, namespace, add_ref, done, again=self.find_actor):
             return
 
@@ -356,7 +351,6 @@ class GcsTables:
         return row is not None and Role.NODE not in (row.role, self._role)
 
     def actor_names(self, namespace: str | None, done: Done) -> None:
-        """List the named actors. `done` receives [namespace, name] for each."""
         names: list[list[str]] = []
 
         def request_page(after: bytes) -> None:
@@ -378,7 +372,6 @@ class GcsTables:
     # -- key-value -------------------------------------------------------------------------------
 
     def kv(self, op: str, arguments: list[Any], done: Done) -> None:
-        """Run one key-value request. `done` receives its result."""
         if op == "keys":
             namespace, prefix = arguments
             self._kv_keys(namespace, prefix, done)
@@ -424,7 +417,6 @@ class GcsTables:
             self._told(None, error)
 
     def get_function(self, function: bytes, job: str, done: Done) -> None:
-        """Look up code and the job's details. `done` receives [code, details]; each may be None."""
         details: list[Any] = [None]
 
         def on_details(row: Any, error: Exception | None) -> None:

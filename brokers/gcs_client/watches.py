@@ -82,7 +82,6 @@ class WatchedRanges:
         self._read(watched)
 
     def remove(self, table: str, prefix: bytes) -> None:
-        """Stop watching a range."""
         self._ranges.pop((table, prefix), None)
 
     def positions(self) -> dict[tuple[str, bytes], int]:

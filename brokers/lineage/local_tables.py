@@ -178,7 +178,6 @@ class Catalog:
     # -- jobs ------------------------------------------------------------------------------------
 
     def job_started(self, driver: bytes, pid: int, details: dict[str, Any], now: float) -> None:
-        """Record that a driver has connected."""
         entrypoint = str(details.get("entrypoint", ""))
         record = {
             "job_id": driver,
@@ -500,7 +499,6 @@ class Catalog:
                 self.task_failed(client, first + item, function, "it raised")
 
     def task_failed(self, client: bytes, number: int, function: str, reason: str) -> None:
-        """Record that a task has ended with an error."""
         self.events.record("task_failed", time.time(), object_id(client, number), function, reason)
 
     def ran(self, worker: bytes, pid: int, packed: bytes, stats: list[Any]) -> None:

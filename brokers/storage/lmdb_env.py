@@ -137,7 +137,6 @@ class DirectoryLock:
         return self._fd == -1
 
     def close(self) -> None:
-        """Release the lock."""
         if self._fd is not None and self._fd >= 0:
             os.close(self._fd)
         self._fd = None

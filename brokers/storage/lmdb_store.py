@@ -107,7 +107,6 @@ class LmdbReader:
             raise directory.failure(error) from error
 
     def get(self, table: str, key: bytes) -> Entry | None:
-        """Return the entry under `key`, or None."""
         database = self._handles.get(table)
         if database is None:
             return None
@@ -187,12 +186,10 @@ class LmdbStore:
 
     @property
     def revision(self) -> int:
-        """The revision of the last change, or 0 if there was none."""
         return self._revision
 
     @property
     def compacted_revision(self) -> int:
-        """Changes up to and including this revision can no longer be watched."""
         return self._history.compacted_revision
 
     # ------------------------------------------------------------------------------------ commits
@@ -279,11 +276,9 @@ class LmdbStore:
     # ------------------------------------------------------------------------------------- reads
 
     def names(self) -> list[str]:
-        """Return the names of all tables."""
         return [name for name in list(self._tables) if name != "_meta"]
 
     def get(self, table: str, key: bytes) -> Entry | None:
-        """Return the entry under `key`, or None."""
         environment = self._directory.environment()
         database = self._tables.get(table)
         if database is None:
@@ -296,13 +291,11 @@ class LmdbStore:
         return None if stored is None else self._decode(stored, table, key)
 
     def reader(self) -> LmdbReader:
-        """Return a consistent view of the store; see Store.reader."""
         return LmdbReader(self._directory, self._tables, self._decode)
 
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
     ) -> Snapshot:
-        """Return a range in key order, as of one revision; see State.scan."""
         environment = self._directory.environment()
         database = self._tables.get(table)
         if database is None:
@@ -360,14 +353,12 @@ class LmdbStore:
     def watch(
         self, table: str, prefix: bytes = b"", from_revision: int | None = None
     ) -> HistoryWatch:
-        """Watch a range; see Store.watch."""
         with self._exclusive():
             start = self._revision + 1 if from_revision is None else from_revision
             number = self._history.number_of(start)
             return HistoryWatch(self._history, self._lock, table, prefix, number)
 
     def compact(self, revision: int) -> None:
-        """Drop the history up to and including `revision`; see Store.compact."""
         with self._exclusive():
             if revision > self._revision:
                 raise GcsError(f"revision {revision} is in the future; now is {self._revision}")
@@ -389,7 +380,6 @@ class LmdbStore:
 
     @property
     def is_stuck(self) -> bool:
-        """Whether every read and write fails until reopen()."""
         return self._directory.is_stuck
 
     def reopen(self) -> None:

@@ -19,13 +19,11 @@ class MemoryStore:
         """The sorted keys of each table that has been scanned."""
 
     def get(self, table: str, key: bytes) -> Entry | None:
-        """Return the entry under `key`, or None."""
         return self.tables.get(table, {}).get(key)
 
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
     ) -> Snapshot:
-        """Return a range in key order; see State.scan."""
         rows = self.tables.get(table, {})
         keys = self._keys.get(table)
         if keys is None:
@@ -41,7 +39,6 @@ class MemoryStore:
         return Snapshot(self.revision, tuple(entries))
 
     def commit(self, changes: Sequence[Change]) -> None:
-        """Commit changes; see Writable.commit."""
         assert not changes or changes[0].revision == self.revision + 1, "there is another writer"
         for revision, table, key, value, created in changes:
             assert revision - self.revision in (0, 1), "a revision was skipped"

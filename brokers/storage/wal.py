@@ -104,15 +104,12 @@ class DiskFolder:
         self._open: dict[str, int] = {}
 
     def names(self) -> list[str]:
-        """Return the names of all files."""
         return os.listdir(self._path) if self._path.exists() else []
 
     def read(self, name: str) -> bytes:
-        """Return the content of a file."""
         return (self._path / name).read_bytes()
 
     def make(self, name: str, header: bytes, nbytes: int) -> None:
-        """Create, preallocate and sync a file; see WalDirectory.create."""
         if not self._path.exists():
             self._path.mkdir(mode=0o700)
             sync_folder(self._path.parent)
@@ -131,17 +128,14 @@ class DiskFolder:
         self._open[name] = descriptor
 
     def write(self, name: str, offset: int, data: bytes) -> None:
-        """Write into the preallocated space of a file."""
         if name not in self._open:
             self._open[name] = os.open(self._path / name, os.O_RDWR | os.O_CLOEXEC)
         _write(self._open[name], data, offset)
 
     def sync(self, name: str) -> None:
-        """Block until the writes to a file are on disk."""
         _sync(self._open[name])
 
     def remove(self, name: str) -> None:
-        """Delete a file."""
         (self._path / name).unlink()
         if name in self._open:
             os.close(self._open.pop(name))

@@ -258,12 +258,10 @@ class LoggedStore:
 
     @property
     def revision(self) -> int:
-        """The revision of the last change, or 0 if there was none."""
         return self._revision
 
     @property
     def compacted_revision(self) -> int:
-        """Changes up to and including this revision can no longer be watched."""
         return self._history.compacted_revision
 
     # ------------------------------------------------------------------------------------ commits
@@ -437,7 +435,6 @@ class LoggedStore:
     # -------------------------------------------------------------------------------------- reads
 
     def names(self) -> set[str]:
-        """Return the names of all tables."""
         memtables = self._late()
         return {*memtables[0].rows, *memtables[1].rows, *self._tables.names()}
 
@@ -472,7 +469,6 @@ class LoggedStore:
             return read()
 
     def get(self, table: str, key: bytes) -> Entry | None:
-        """Return the entry under `key`, or None."""
         active, flushing = self._late()
         change = active.find(table, key) or flushing.find(table, key)
         if change is not None:
@@ -482,7 +478,6 @@ class LoggedStore:
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
     ) -> Snapshot:
-        """Return a range in key order; see State.scan."""
         buffered, end = self._late_rows(table, prefix, limit, after)
         # Each deletion in the memtables may hide one row of the tables, so read that many more.
         deletions = sum(entry is None for entry in buffered.values())
@@ -527,19 +522,16 @@ class LoggedStore:
         return rows, None
 
     def reader(self) -> Reader:
-        """Return a consistent view of the store; see Store.reader."""
         return _LoggedReader(self._late(), lambda: self._read(self._tables.reader))
 
     def watch(
         self, table: str, prefix: bytes = b"", from_revision: int | None = None
     ) -> HistoryWatch:
-        """Watch a range; see Store.watch."""
         start = self._revision + 1 if from_revision is None else from_revision
         number = self._history.number_of(start)
         return HistoryWatch(self._history, self._lock, table, prefix, number)
 
     def compact(self, revision: int) -> None:
-        """Drop the history up to and including `revision`; see Store.compact."""
         if revision > self._revision:
             raise GcsError(f"revision {revision} is in the future; now is {self._revision}")
         self._history.compact(revision)
@@ -573,7 +565,6 @@ class _LoggedReader:
         self._reader: Reader | None = None
 
     def get(self, table: str, key: bytes) -> Entry | None:
-        """Return the entry under `key`, or None."""
         active, flushing = self._memtables
         change = active.find(table, key) or flushing.find(table, key)
         if change is not None:

@@ -122,7 +122,6 @@ class HistoryWatch:
         self._number: int | None = number
 
     def events(self) -> list[Change]:
-        """Return the changes since the last call; see Watch.events."""
         if self._number is None:
             raise GcsError(f"this watch of {self._table!r} is closed; watch again")
         with self._lock:
@@ -135,5 +134,4 @@ class HistoryWatch:
         ]
 
     def close(self) -> None:
-        """Cancel the watch."""
         self._number = None

@@ -31,7 +31,6 @@ class Overlay:
         """The total size of the keys and values of all changes."""
 
     def get(self, table: str, key: bytes) -> Entry | None:
-        """Return the entry under `key`, or None."""
         full_key = (table, key)
         if full_key not in self._entries:
             # Cache the entry: a handler usually reads a key before it writes it.
@@ -41,7 +40,6 @@ class Overlay:
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
     ) -> Snapshot:
-        """Return entries in key order; see State.scan."""
         buffered = {
             key: entry
             for (name, key), entry in self._entries.items()

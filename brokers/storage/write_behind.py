@@ -40,7 +40,6 @@ class WriteBehind:
 
     @property
     def revision(self) -> int:
-        """The revision of the last change."""
         return max(self.store.revision, self._revision) if self._late else self.store.revision
 
     @property
@@ -117,7 +116,6 @@ class WriteBehind:
     # -- reading ---------------------------------------------------------------------------------
 
     def get(self, table: str, key: bytes) -> Entry | None:
-        """Return the entry under `key`, or None."""
         if self._late and (change := self._late.get((table, key))) is not None:
             return _entry(change)
         return self.on_disk(lambda: self.store.get(table, key))
@@ -125,7 +123,6 @@ class WriteBehind:
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
     ) -> Snapshot:
-        """Return a range in key order; see State.scan."""
         buffered = {
             key: _entry(change)
             for (name, key), change in self._late.items()

@@ -247,7 +247,7 @@ class NodesSimulation:
 _OF_THE_LOST = (
     "a message of a node that is not a member",
     "of a node that is dead",
-    "GCS_CALL before LINK_HELLO",
+    "GCS_REQUEST before LINK_HELLO",
     "GCS_REPLY to a node that knows of no GCS",
 )
 """What a node that was lost says until it hears of that is refused."""
