@@ -131,14 +131,14 @@ def _ownerless(node: Parts, object_id: bytes, entry: Entry | None, silent: str) 
 def _kept(node: Parts, object_id: bytes, entry: Entry) -> Row:
     """Explain an object from its entry in the object directory."""
     size = f"{entry.nbytes} bytes, " if entry.nbytes else ""
-    if entry.pulling:
+    if entry.pulling is not None:
         locations = ", ".join(place.hex() for place in entry.places)
         return row("object", "FETCHED", f"{size}being fetched from node {locations}")
     if entry.restoring:
         return row("object", "RESTORED", f"{size}being restored from disk after it was spilled")
     if entry.outcome is not None:
         return row("object", "READY", f"{size}it is ready: get() returns at once, or fetches it")
-    if entry.asked:
+    if entry.asked is not None:
         owner_node = node.objects.homes.of(object_id)
         return row(
             "object",

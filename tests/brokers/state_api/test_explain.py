@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.state_api.explain import explain
+from zray.brokers.objects.types import Entry
+from zray.brokers.state_api.explain import _kept, explain
+from zray.protocol.purposes import Purpose
 
 DRIVER = b"nodedriv"
 
@@ -37,3 +39,13 @@ def test_a_driver_s_why_names_who_is_away_while_a_write_waits(
     explain(parts, {"id": DRIVER}, lambda found, _error: rows.extend(found))
     (row,) = rows
     assert re.match(said, row["text"])
+
+
+@pytest.mark.parametrize("purpose", Purpose)
+def test_why_reports_a_fetch_whatever_it_is_for(purpose):
+    """Purpose.GET is 0, which was mistaken for no request."""
+    node = SimpleNamespace(objects=SimpleNamespace(homes=SimpleNamespace(of=lambda _id: b"node")))
+    pulled, requested = Entry(), Entry()
+    pulled.pulling = requested.asked = purpose
+    states = [_kept(node, bytes(16), entry)["state"] for entry in (pulled, requested)]
+    assert states == ["FETCHED", "ASKED"]
