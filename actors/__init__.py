@@ -1,32 +1,32 @@
-"""The actor and task runtime inside a worker process, imported as zray.actors.
+"""The worker process, which runs tasks and actors; imported as zray.actors.
 
-What    Everything that runs user code: it takes calls in order, runs them, sends results back.
-Never   imports zray.brokers, decides where something runs, allocates shared memory.
-Spec    docs/explanation/architecture.md.
+A worker receives work, runs user code in order, and sends the results straight to the callers. It
+never imports zray.brokers and never decides where anything runs. It is also a client like any
+driver, so user code may call zray.get() and .remote() without a second code path. Start with
+worker_loop.py.
 
-User code that runs here may call zray.get and .remote: the client of its process is the host's.
+Packages:
+    embedded/     serves actors inside the event loop of a program that embeds zray
+    methods/      executes actor methods: serially, in threads or on an asyncio loop
+    process/      the zygote, and the start, fencing and cleanup of worker processes
+    replay/       recovers actors by deterministic replay; deduplicates repeated calls
+    runtime_env/  applies a runtime_env, visible devices and thread limits to a worker
+    tasks/        executes tasks, with cancellation, prefetching and work stealing
+    telemetry/    events, statistics, log prefixes, stack dumps and the debugger
 
 Files (P = pure state machine, S = does I/O):
-
-    embedded/
-    methods/
-    process/
-    replay/
-    runtime_env/
-    tasks/
-    telemetry/
-    __main__.py           S  argument parsing; starts the zygote
-    worker_loop.py             S  one per worker: the loop, what arrives, what the node asks
-    execution_context.py  S  where actors live, as their runners see it: runtime, queue, ways out
-    work_queue.py         P  the queue: ranges of tasks, calls, actors to start and to end
-    generators.py         S  generators, with back-pressure
-    multiple_returns.py   S  the values of several returns, also of a generator that fails
-    values.py             S  arguments in, outcomes out
-    result_batcher.py     S  results that wait to be sent (how long: worker_loop.py)
-    current_task.py       S  what runs now, per thread and coroutine
+    __main__.py           S  the entry point of the zygote and of exec'ed workers
+    worker_loop.py        S  the main loop, and the handlers of incoming messages
+    execution_context.py  S  the interface between the executors and their process
+    work_queue.py         P  the queue of task ranges, calls, and actor starts and ends
+    generators.py         S  runs generators, with backpressure
+    multiple_returns.py   S  splits a result into several return values
+    values.py             S  loads arguments and encodes results
+    result_batcher.py     S  coalesces results into messages
+    current_task.py       S  tracks the running task of each thread and coroutine
 """
 
-# A user's own folder "actors" must never meet this one, and loading one file under two
-# names would give every class in it a twin that isinstance does not recognise.
+# This package must not be confused with a user's own "actors". Loading its files under two names
+# would also create a second copy of every class, which isinstance() would not recognize.
 if __name__ != "zray.actors":
-    raise ImportError(f"import zray.actors, not {__name__}: this folder is part of zray")
+    raise ImportError(f"import zray.actors, not {__name__}: this directory is part of zray")

@@ -1,8 +1,6 @@
-"""Start the zygote: ``python -m zray.actors zygote --fd N --dir DIR --begun-fd M``.
+"""The entry point of the zygote: `python -m zray.actors zygote --fd N --dir DIR --begun-fd M`.
 
-What    Reads the arguments and runs the process that forks workers; or, with ``worker``, goes on
-        as one that needed an interpreter of its own.
-Never   is run by hand.
+With `worker`, it resumes a worker that had to exec() a new interpreter. Only zray runs this.
 """
 
 from __future__ import annotations
@@ -12,7 +10,6 @@ import sys
 
 
 def main() -> int:
-    """Run the zygote, or a worker; returns the exit status."""
     parser = argparse.ArgumentParser(prog="python -m zray.actors")
     parser.add_argument("what", choices=["zygote", "worker"])
     parser.add_argument("--fd", type=int, required=True)

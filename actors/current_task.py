@@ -1,8 +1,6 @@
-"""What runs in this worker now, per thread and per coroutine.
+"""Tracks the task or call that each thread and coroutine of this worker is running.
 
-What    current() finds the Execution that the caller is part of: get_runtime_context() and
-        recursive cancels read it.
-Never   decides.
+get_runtime_context() and recursive cancellation depend on this.
 """
 
 from __future__ import annotations
@@ -13,23 +11,23 @@ from zray.client.core_worker import Runtime
 from zray.client.task_context import Execution
 
 _CHILDREN_KEPT = 4096
-"""Children noted before those that have ended are looked for and forgotten."""
+"""The interval, in submitted children, at which the finished ones are pruned."""
 
 
 main: Execution | None = None
-"""What the main thread runs: a global, because setting a ContextVar costs 0.1 us a task."""
+"""The main thread's execution. It is a global because setting a ContextVar costs 0.1 us."""
 
 local: ContextVar[Execution | None] = ContextVar("zray_execution", default=None)
-"""What another thread or a coroutine runs."""
+"""The execution of any other thread or coroutine."""
 
 
 def current() -> Execution | None:
-    """Return what the caller is part of; None where no user code of a task or call runs."""
+    """Return the caller's execution, or None outside of a task or call."""
     return local.get() or main
 
 
 def note_child(runtime: Runtime, number: int) -> None:
-    """Remember a task (a map: the negative of its batch) that the caller has submitted."""
+    """Record a task that the running one has submitted. A map is its negated batch number."""
     execution = current()
     if execution is None:
         return
@@ -43,8 +41,8 @@ def note_child(runtime: Runtime, number: int) -> None:
         return
     children.append(number)
     if len(children) % _CHILDREN_KEPT == 0:
-        # Numbers, not refs, and only of what still runs: a long task that submits without end
-        # must not keep every result alive, nor remember every number.
+        # Keep only numbers, and only those of pending tasks: a long task that submits endlessly
+        # must not pin every result or remember every number.
         with runtime.lock:
             execution.children = [each for each in children if _runs(runtime, each)]
         if execution.values is None:
@@ -61,7 +59,7 @@ def _runs(runtime: Runtime, number: int) -> bool:
 
 
 def cancel_children(runtime: Runtime, children: list[int] | None) -> None:
-    """Cancel what a cancelled task has submitted and nobody has an outcome of."""
+    """Cancel the pending children of a cancelled task."""
     for number in list(children or ()):
         if number < 0:
             batch = runtime.session.tasks.batches.get(-number)

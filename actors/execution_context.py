@@ -1,10 +1,8 @@
-"""Where actors live: what those who run their calls need of a process.
+"""The interface between the executors and the process in which they run.
 
-What    Workplace has the runtime, the queue and the ways out. A worker process
-        (actors/process/worker_process.py) and a program that serves its own objects
-        (actors/embedded/service.py) fill in the rest: where a class comes from, when results leave,
-        what follows the end of an actor. Runners know nothing else of where they run.
-Never   changes the process, or ends it.
+There are two implementations: a worker process (process/worker_process.py) and a program that
+serves its own objects (embedded/service.py). They differ in where classes come from, when results
+are flushed, and what happens after an actor exits.
 """
 
 from __future__ import annotations
@@ -25,38 +23,37 @@ from .values import Values
 from .work_queue import WorkQueue
 
 LINGER_S = RESULT_LINGER_US / 1e6
-"""Results wait so long for others."""
+"""The time for which a result waits to be batched with others."""
 
 
 class Journaled(Protocol):
-    """An actor with a journal, as its worker's calls to others see it."""
+    """The view of a journaled actor that its outgoing calls need."""
 
     @property
     def refusal(self) -> str:
-        """Why calls that have ended run again in the next life; "": they do not."""
+        """The reason why a checkpoint has failed, so that finished calls replay; or ""."""
 
     @property
     def maker(self) -> bytes:
-        """What the call that runs is known by, in this life and the next."""
+        """The id of the running call in idempotency keys. It is the same after a restart."""
 
     def before_telling(self) -> None:
-        """The call that runs is about to call another actor, which can't be taken back."""
+        """Prepare for a call to another actor, which cannot be undone."""
 
 
 class Workplace(ABC):
-    """A process in which actors live. Made in the thread that takes their calls.
+    """A process that runs actors. It must be created in the thread that dequeues their calls.
 
     Args:
-        runtime: of the process.
-        notes: where it is noted what has begun.
+        started_calls: records the calls that have started, in memory that outlives the process.
     """
 
-    def __init__(self, runtime: Runtime, notes: Notes) -> None:
+    def __init__(self, runtime: Runtime, started_calls: Notes) -> None:
         self.runtime = runtime
-        self.notes = notes
+        self.notes = started_calls
         self.queue = WorkQueue()
         self.order = threading.Lock()
-        """Held while a call is taken and its actor with it: several threads may serve actors."""
+        """Held while a thread dequeues a call and claims its actor, in a shared worker."""
         self.outbound = Outbound(runtime)
         self.events = Events(runtime)
         self.values = Values(runtime)
@@ -64,65 +61,65 @@ class Workplace(ABC):
         self.streams = Streams(self.values, self.outbound)
         self.main_thread = threading.get_ident()
         self.exiting: str | None = None
-        """Why this process ends with its actors; None: it does not."""
+        """The reason why this process is exiting, or None."""
         self.shared = False
-        """Actors end one by one, and the process goes on."""
+        """The process is shared: it outlives each of its actors."""
         self.journaled: Journaled | None = None
-        """The actor that lives here, where it has a journal."""
+        """The current actor, if it has a journal."""
 
     @property
     def is_full(self) -> bool:
-        """Whether so much waits for callers who do not read that nothing more is to begin."""
+        """Whether so many results are unread that no new work may start (backpressure)."""
         return self.runtime.connection.transport.backlog_bytes > EDGE_BACKLOG_BYTES_MAX
 
     @property
     def has_sent_all(self) -> bool:
-        """Whether all results are the kernel's: our death can't take them along."""
-        outbox, inbox = self.runtime.session.outbox, self.runtime.connection.transport
-        return not (self.outbound.unsent or outbox.messages or inbox.backlog_bytes)
+        """Whether all results have reached the kernel, so that a crash cannot lose them."""
+        outbox, transport = self.runtime.session.outbox, self.runtime.connection.transport
+        return not (self.outbound.unsent or outbox.messages or transport.backlog_bytes)
 
     def may_wait_until(self) -> float:
-        """Return when results are to leave that wait for those of what is about to run."""
-        self.runtime.timers.arm_late()  # That may take long.
+        """Return the deadline for flushing the unsent results, and arm the fallback timer."""
+        self.runtime.timers.arm_late()  # The next call may take long.
         return self.outbound.since + LINGER_S if self.outbound.unsent else 0.0
 
     def wake_main(self) -> None:
-        """End the main thread's wait: a message to our own inbox."""
+        """Wake the main thread with a message to this process's own transport."""
         self.runtime.connection.wake_reader()
 
     @abstractmethod
-    def load_code(self, identity: bytes) -> Any:
-        """Return a class by its id."""
+    def load_code(self, code_id: bytes) -> Any:
+        """Return the function or class with this id."""
 
     @abstractmethod
     def tell_failure(self, label: str, error: BaseException) -> None:
-        """Say what user code has raised where nobody waits for what comes of it."""
+        """Report an exception from user code whose result has no receiver."""
 
     @abstractmethod
     def show_held(self, resources: Mapping[str, int], gpus: list[str]) -> None:
-        """Let user code see the CPUs and GPUs that a task or an actor was given."""
+        """Make the CPUs and GPUs that a task or actor holds visible to user code."""
 
     @abstractmethod
-    def linger(self, stretch: Stretch | None = None, *, more: bool = False) -> None:
-        """A call has ended: send results if they have waited long enough.
+    def linger(self, span: Stretch | None = None, *, more: bool = False) -> None:
+        """Flush the results after a call if they have waited long enough.
 
         Args:
-            stretch: that of the calling thread, closed when it is as old.
-            more: whether something follows that is not in the queue.
+            span: the calling thread's span, which is closed if it is as old.
+            more: whether more work follows that is not in the queue.
         """
 
     @abstractmethod
     def run_exit_functions(self) -> None:
-        """Run what user code has registered for the end of the process, if this is that."""
+        """Run the user's atexit functions, if the process is really exiting."""
 
     @abstractmethod
     def passes_on(self, error: BaseException) -> bool:
-        """Whether what has left a method, and is no Exception, is meant for the whole process."""
+        """Return whether a method's non-Exception error is meant for the whole process."""
 
     @abstractmethod
     def crash(self, status: int) -> None:
-        """Code of its only actor or task has ended the process, as in a crash (any thread)."""
+        """Exit as if crashed, because user code has called sys.exit() (any thread)."""
 
     @abstractmethod
     def leave(self, reason: str) -> None:
-        """The process's only actor has ended: so does the process (any thread)."""
+        """Exit in order, because the process's only actor has ended (any thread)."""

@@ -1,7 +1,7 @@
-"""Generators: values leave one by one, and the generator waits for its consumer.
+"""Runs sync and async generators, and sends each item as it is yielded.
 
-What    Runs a user's generator, plain or async, sending each value as it is yielded.
-Never   lets a generator run on when its consumer has gone, or leaves one unclosed.
+A generator pauses while its consumer is too far behind (backpressure) and stops if the consumer has
+gone. It is always closed.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ if TYPE_CHECKING:
 
 
 class Streams:
-    """The generators of one worker."""
+    """Runs the generators of one worker."""
 
     def __init__(self, values: Values, outbound: Outbound) -> None:
         self.values = values
         self.outbound = outbound
 
-    def run(self, produced: Any, client: bytes, number: int, backlog: int) -> int | None:
-        """Send what an iterable yields; returns how many values. Waits in this thread.
+    def run(self, generator: Any, client: bytes, number: int, backlog: int) -> int | None:
+        """Send the items of an iterable, blocking for backpressure, and return their count.
 
-        None, where no thread may wait: it goes on by itself, and says so at its end.
+        A non-blocking subclass returns None, and sends the count itself at the end.
         """
         outbound = self.outbound
-        iterator = iterator_of(produced)
+        iterator = iterator_of(generator)
         outbound.begin_stream(client, number)
         index = 0
         try:
             while (value := advance(iterator)) is not END:
-                found = self.values.make_outcome(value, client, return_number(number, index + 1))
+                result = self.values.make_outcome(value, client, return_number(number, index + 1))
                 index += 1
-                if not outbound.yield_item(client, number, index - 1, found, backlog):
+                if not outbound.yield_item(client, number, index - 1, result, backlog):
                     break
         finally:
             outbound.end_stream(client, number)
@@ -50,9 +50,9 @@ class Streams:
                 close()
         return index
 
-    def run_again(self, produced: Any, client: bytes, number: int, last: int) -> int:
-        """Make the items up to the last one that was lost; their consumer has had them."""
-        iterator = iterator_of(produced)
+    def run_again(self, generator: Any, client: bytes, number: int, last: int) -> int:
+        """Reconstruct the items up to the last lost one, without sending them to the consumer."""
+        iterator = iterator_of(generator)
         index = 0
         try:
             while index < last and (value := advance(iterator)) is not END:
@@ -64,66 +64,66 @@ class Streams:
                 close()
         return index
 
-    async def run_async(self, produced: Any, client: bytes, number: int, backlog: int) -> int:
-        """Send what an async or plain iterable yields; waits without holding up the loop."""
+    async def run_async(self, generator: Any, client: bytes, number: int, backlog: int) -> int:
+        """Send the items of a sync or async iterable without blocking the event loop."""
         outbound = self.outbound
         outbound.begin_stream(client, number)
         index = 0
         try:
-            async for value in each_of(produced):
-                found = self.values.make_outcome(value, client, return_number(number, index + 1))
+            async for value in each_of(generator):
+                result = self.values.make_outcome(value, client, return_number(number, index + 1))
                 index += 1
-                outbound.send_item(client, number, index - 1, found)
+                outbound.send_item(client, number, index - 1, result)
                 if not outbound.has_room(client, number, index, backlog):
                     await self._room(client, number, index, backlog)
                 if outbound.is_abandoned(client, number):
                     break
         finally:
             outbound.end_stream(client, number)
-            if hasattr(produced, "aclose"):
-                await produced.aclose()
-            elif hasattr(produced, "close"):
-                produced.close()
+            if hasattr(generator, "aclose"):
+                await generator.aclose()
+            elif hasattr(generator, "close"):
+                generator.close()
         return index
 
     async def _room(self, client: bytes, number: int, index: int, backlog: int) -> None:
         outbound, loop = self.outbound, asyncio.get_running_loop()
-        moved = asyncio.Event()
+        consumed = asyncio.Event()
 
         def wake() -> None:
-            with contextlib.suppress(RuntimeError):  # The loop is closed: nobody waits.
-                loop.call_soon_threadsafe(moved.set)
+            with contextlib.suppress(RuntimeError):  # The loop has been closed.
+                loop.call_soon_threadsafe(consumed.set)
 
         outbound.on_consumed(client, number, wake)
         outbound.runtime.sender.flush()
         while not outbound.has_room(client, number, index, backlog):
-            moved.clear()
+            consumed.clear()
             if not outbound.has_room(client, number, index, backlog):
-                await moved.wait()
+                await consumed.wait()
 
 
-def iterator_of(produced: Any) -> Iterator[Any]:
-    """Return what a generator method has made as an iterator, an async one on a loop of its own."""
-    return _Driven(produced) if hasattr(produced, "__anext__") else iter(produced)
+def iterator_of(generator: Any) -> Iterator[Any]:
+    """Return an iterator over a generator. An async generator gets a private event loop."""
+    return _Driven(generator) if hasattr(generator, "__anext__") else iter(generator)
 
 
 @calls_user_code
-async def each_of(produced: Any) -> AsyncIterator[Any]:
-    """Yield the values of a generator, async or not."""
-    if hasattr(produced, "__anext__") or hasattr(produced, "__aiter__"):
-        async for value in produced:
+async def each_of(generator: Any) -> AsyncIterator[Any]:
+    """Yield the items of a sync or async generator."""
+    if hasattr(generator, "__anext__") or hasattr(generator, "__aiter__"):
+        async for value in generator:
             yield value
     else:
-        for value in produced:
+        for value in generator:
             yield value
-            await asyncio.sleep(0)  # Others must get their turn between two values.
+            await asyncio.sleep(0)  # Let other coroutines run between items.
 
 
 class _Driven(Iterator[Any]):
-    """An async generator as a plain one, on a loop of its own: tasks have none."""
+    """Iterates an async generator on a private event loop, because tasks have none."""
 
-    def __init__(self, produced: AsyncIterator[Any]) -> None:
-        self._produced = produced
+    def __init__(self, generator: AsyncIterator[Any]) -> None:
+        self._produced = generator
         self._loop = asyncio.new_event_loop()
 
     @calls_user_code

@@ -1,7 +1,6 @@
-"""The values of a task or call with several returns.
+"""Splits the result of a task or call into its `num_returns` values.
 
-What    What was returned, or a generator has yielded: where one raises, the values before it count,
-        and the error stands for the others.
+If a generator raises, the values that it has already yielded stand, and the rest get the error.
 """
 
 from __future__ import annotations
@@ -16,47 +15,44 @@ from .tasks.cancellation import END, advance, gather
 
 
 def is_generator(value: Any) -> bool:
-    """Whether values come one by one, and may end in an error."""
     return hasattr(value, "__next__") or hasattr(value, "__anext__")
 
 
-def parts_of(value: Any, returns: int, what: str, *, yielded: list[Any]) -> list[Any]:
-    """Return the values of so many returns.
+def parts_of(value: Any, returns: int, label: str, *, yielded: list[Any]) -> list[Any]:
+    """Return the `returns` separate values of a result.
 
     Args:
-        value: what user code has returned.
-        returns: how many there are to be.
-        what: the task or method, for people.
-        yielded: gets those of a generator, as they come.
+        label: the task or method, for error messages.
+        yielded: receives a generator's values as they come, so that they survive an exception.
 
-    Raises what a generator raises, and ValueError for another number of values; but of a generator
-    that yields more the first ones count.
+    Raises the generator's exception, or ValueError for the wrong number of values. If a generator
+    yields too many, the surplus is ignored with a warning.
     """
     try:
         iterator = iterator_of(value)
     except TypeError as error:
         raise ValueError(
-            f"{what} has num_returns={returns} and returned one {type(value).__name__}: return a"
+            f"{label} has num_returns={returns} and returned one {type(value).__name__}: return a"
             f" tuple of {returns}"
         ) from error
     if is_generator(value):
         while len(yielded) <= returns and (each := advance(iterator)) is not END:
             yielded.append(_snapshot(each))
-        _leave_out(yielded, returns, what)
+        _leave_out(yielded, returns, label)
         return yielded
     values: list[Any] = []
     gather(iterator, values)
-    _check_count(values, returns, what)
+    _check_count(values, returns, label)
     return values
 
 
-async def parts_of_async(value: Any, returns: int, what: str, *, yielded: list[Any]) -> list[Any]:
-    """Do the same for an async generator, on the running loop."""
+async def parts_of_async(value: Any, returns: int, label: str, *, yielded: list[Any]) -> list[Any]:
+    """Do as split_returns() does for an async generator, on the running loop."""
     async for each in each_of(value):
         yielded.append(_snapshot(each))
         if len(yielded) > returns:
             break
-    _leave_out(yielded, returns, what)
+    _leave_out(yielded, returns, label)
     return yielded
 
 
@@ -65,19 +61,18 @@ def _snapshot(value: Any) -> Any:
     return value if type(value) in PLAIN else Snapshot(value)
 
 
-def _leave_out(yielded: list[Any], returns: int, what: str) -> None:
-    """Say so where a generator goes on after its last return: it may have no end."""
+def _leave_out(yielded: list[Any], returns: int, label: str) -> None:
+    """Warn if a generator continues after its last return value. It may be infinite."""
     if len(yielded) > returns:
         yielded.pop()
         print(
-            f"{what} has num_returns={returns} and yields more: nobody gets the rest",
+            f"{label} has num_returns={returns} and yields more: the extra values are dropped",
             file=sys.stderr,
         )
-    _check_count(yielded, returns, what)
+    _check_count(yielded, returns, label)
 
 
-def _check_count(values: list[Any], returns: int, what: str) -> None:
-    """Raise ValueError where there are fewer or more values."""
+def _check_count(values: list[Any], returns: int, label: str) -> None:
     count = len(values)
     if count != returns:
-        raise ValueError(f"{what} has num_returns={returns} and returned {count} values")
+        raise ValueError(f"{label} has num_returns={returns} and returned {count} values")

@@ -37,9 +37,9 @@ _IN_MEMORY = (outcome.STORED, outcome.ELSEWHERE)
 _AHEAD_BYTES_MAX = 4 << 20
 _SEEN_MAX = 4096
 _REFS_KEPT_MAX = 16
-"""A call with more refs inside of its arguments is one that gathers: the next one has others."""
+"""The most nested refs that are pinned. A call with more is an aggregation, and won't repeat."""
 _LOCKED = (
-    "Arguments may be written to, but for arrays that were read-only when they were sent"
+    "Arguments may be written to, except arrays that were read-only when they were sent"
     " (array.flags.writeable is False): copy the array here, or give the task or actor"
     " writable=True."
 )
@@ -59,37 +59,37 @@ def _args_and_kwargs(call: list[Any], writable: bool) -> tuple[tuple[Any, ...], 
 
 
 class Values:
-    """The values of one worker."""
+    """The argument loader and result encoder of one worker."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
         self.raised: Callable[[BaseException, str], None] = lambda _error, _where: None
-        """Told of what user code has raised, and where."""
+        """Called with each exception from user code and the name of its function."""
         self.before_fetch: Callable[[], None] = lambda: None
-        """Called where arguments are waited for that are on another node."""
+        """Called before the worker waits for arguments from another node."""
         self.next_calls: Callable[[], Iterable[bytes]] = tuple
-        """Returns the arguments of the calls that are to run next, as far as they are here."""
+        """Returns the arguments of the queued calls that will run next."""
         self.ahead: dict[bytes, Key] = {}
-        """Objects of those that are held before they run: a reference each."""
+        """References that were taken ahead of time for those calls."""
         self.work: TaskRange | None = None
-        """What runs, in a worker that has tasks."""
+        """The running range, in a worker that runs tasks."""
         self.waited_s = 0.0
-        """For arguments from other nodes, since somebody set it to zero."""
+        """The time spent waiting for remote arguments since the executor last reset it."""
         self.keeper = 0
-        """The thread that calls look_through() now and then: what others use is not kept."""
+        """The thread that calls evict_pins() regularly. Other threads pin nothing by default."""
         self.wake_keeper: Callable[[], None] | None = None
-        """Unless this has it do so, where it may wait for work."""
+        """Wakes that thread. If it is set, other threads may pin objects too."""
         self._seen: dict[bytes, None] = {}
-        """Objects that calls have had as arguments of late: which comes again is kept."""
+        """Recent arguments. One that appears again is pinned."""
         self.kept: dict[bytes, bool] = {}
-        """Objects held from one call to the next; whether one was used since look_through()."""
+        """The pinned objects, each with whether it was used since the last evict_pins()."""
         self.has_more = False
-        """One more is kept since then. It may have taken another's place, as new weights do."""
+        """An object was pinned since then. It may replace another, as new weights do."""
 
     def load_arguments(
         self, data: bytes, writable: bool = False
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return (args, kwargs). Raises the error of an argument that could not be had."""
+        """Return (args, kwargs), or raise the error of an argument that is unavailable."""
         if data[0] == _PICKLE and not writable:
             try:
                 call = _loads(data)
@@ -103,27 +103,27 @@ class Values:
         if not entries:
             return args, kwargs
         positional = list(args)
-        brought = self._bring_missing(record) if len(entries) > 1 else None
+        acquired = self._bring_missing(record) if len(entries) > 1 else None
         try:
-            for position, (identity, found) in entries.items():
+            for position, (stored_id, result) in entries.items():
                 target: Any = kwargs if type(position) is str else positional
-                if not isinstance(found, bytes):
-                    target[position] = self._load_stored(StoredValues(*found), writable)
-                elif identity is None or found[0] in outcome.VALUES:
-                    target[position] = blob.decode(found, writable=writable)
+                if not isinstance(result, bytes):
+                    target[position] = self._load_stored(StoredValues(*result), writable)
+                elif stored_id is None or result[0] in outcome.VALUES:
+                    target[position] = blob.decode(result, writable=writable)
                 else:
-                    target[position] = self.fetch(identity, found, writable)
+                    target[position] = self.fetch(stored_id, result, writable)
         finally:
-            if brought:
-                self.runtime.garbage.extend(brought)
+            if acquired:
+                self.runtime.garbage.extend(acquired)
         return tuple(positional), kwargs
 
     def load_items(self, data: bytes) -> tuple[Any, ...]:
         """Return the immutable items of a map batch."""
         record = unpack_record(data)
         items = self._load_values(record, False)
-        for position, (identity, found) in record.entries.items():  # Only in release 0.1.
-            items[position] = self.fetch(identity or b"", found)
+        for position, (stored_id, result) in record.entries.items():  # Only in release 0.1.
+            items[position] = self.fetch(stored_id or b"", result)
         return tuple(items)
 
     def _load_values(self, record: ArgumentRecord, writable: bool) -> Any:
@@ -151,17 +151,17 @@ class Values:
         references = runtime.session.references
         may_pin = len(nested) <= _REFS_KEPT_MAX and get_ident() == self.keeper
         with runtime.lock:
-            for identity, found in nested.items():
-                key = references.key_of(identity)
+            for stored_id, result in nested.items():
+                key = references.key_of(stored_id)
                 if not references.is_shared(key):
                     continue
-                if found is not None:
-                    references.came_along(key, found)
-                if may_pin and (identity in self.kept or self._came_before(identity)):
-                    if identity not in self.kept:
+                if result is not None:
+                    references.came_along(key, result)
+                if may_pin and (stored_id in self.kept or self._came_before(stored_id)):
+                    if stored_id not in self.kept:
                         references.add(key)
                         self.has_more = True
-                    self.kept[identity] = True
+                    self.kept[stored_id] = True
 
     def _bring_missing(self, record: ArgumentRecord) -> list[Key]:
         stored, pinned = record.stored(), self.kept if get_ident() == self.keeper else {}
@@ -169,21 +169,21 @@ class Values:
 
     def fetch(
         self,
-        identity: bytes,
-        found: bytes,
+        stored_id: bytes,
+        result: bytes,
         writable: bool = False,
         part: StoredValues | None = None,
     ) -> Any:
         """Return the value of an object, or of a part of it if it is a slab."""
         runtime = self.runtime
-        if found[0] not in _IN_MEMORY:
-            return runtime.objects.value(identity, found, writable=writable)
+        if result[0] not in _IN_MEMORY:
+            return runtime.objects.value(stored_id, result, writable=writable)
         references = runtime.session.references
-        key = references.key_of(identity)
+        key = references.key_of(stored_id)
         known = runtime.results.get(key)
-        if identity in self.kept and get_ident() == self.keeper and known and known[0] == _STORED:
-            # Nobody else gives up that hold: neither a reference nor a lock is needed.
-            self.kept[identity] = True
+        if stored_id in self.kept and get_ident() == self.keeper and known and known[0] == _STORED:
+            # Only this thread unpins, so it needs neither a reference nor a lock.
+            self.kept[stored_id] = True
             if part is None:
                 return runtime.objects.value_again(key, known, writable)
             return self._read(key, known, writable, part)
@@ -191,12 +191,12 @@ class Values:
             known = runtime.results.get(key) if references.is_shared(key) else None
             if known is not None:
                 references.add(key)
-            if identity in self.kept:
-                self.kept[identity] = True
-        if self.ahead and (ahead := self.ahead.pop(identity, None)) is not None:
+            if stored_id in self.kept:
+                self.kept[stored_id] = True
+        if self.ahead and (ahead := self.ahead.pop(stored_id, None)) is not None:
             runtime.garbage.append(ahead)
         if known is None:
-            known = self._hold(key, identity)
+            known = self._hold(key, stored_id)
         try:
             if known[0] == outcome.ELSEWHERE:
                 started = time.monotonic()
@@ -205,21 +205,21 @@ class Values:
                 runtime.waiter.await_keys([key], None, Purpose.ARGUMENT)
                 known = runtime.results[key]
                 self.waited_s += time.monotonic() - started
-            if part is None and known[0] == _STORED and identity in self.kept:
-                return self._read_kept(identity, key, known, writable)
+            if part is None and known[0] == _STORED and stored_id in self.kept:
+                return self._read_kept(stored_id, key, known, writable)
             return self._read(key, known, writable, part)
         finally:
-            may_keep = get_ident() == self.keeper or self.wake_keeper is not None
-            if not (may_keep and self._keep(identity)):
+            may_pin = get_ident() == self.keeper or self.wake_keeper is not None
+            if not (may_pin and self._keep(stored_id)):
                 runtime.garbage.append(key)
 
-    def _read_kept(self, identity: bytes, key: Key, known: bytes, writable: bool) -> Any:
-        """Read through the view that calls share, in a thread that has a reference of its own."""
+    def _read_kept(self, stored_id: bytes, key: Key, known: bytes, writable: bool) -> Any:
+        """Read through the shared cached view, in a thread that has its own reference."""
         objects = self.runtime.objects
         try:
             return objects.value_again(key, known, writable)
         finally:
-            if identity not in self.kept:  # It was given up meanwhile: nobody would close the view.
+            if stored_id not in self.kept:  # Unpinned meanwhile, so the view would leak.
                 objects.kept_views.pop(key, None)
 
     def _read(self, key: Key, known: bytes, writable: bool, part: StoredValues | None) -> Any:
@@ -228,171 +228,167 @@ class Values:
             return objects.part(key, known, part.start, part.nbytes, writable=writable)
         return objects.value(key, known, writable=writable)
 
-    def _keep(self, identity: bytes) -> bool:
-        """Whether the hold of an object stays for the next call: it has come before."""
-        if not self._came_before(identity):
+    def _keep(self, stored_id: bytes) -> bool:
+        """Pin an object if it has been seen before; return whether the pin took the reference."""
+        if not self._came_before(stored_id):
             return False
         with self.runtime.lock:
-            if identity in self.kept:
-                return False  # It has one already.
-            self.kept[identity] = self.has_more = True
+            if stored_id in self.kept:
+                return False  # It is already pinned.
+            self.kept[stored_id] = self.has_more = True
         if self.wake_keeper is not None and get_ident() != self.keeper:
             self.wake_keeper()
         return True
 
-    def _came_before(self, identity: bytes) -> bool:
-        if identity in self._seen:
+    def _came_before(self, stored_id: bytes) -> bool:
+        if stored_id in self._seen:
             return True
         if len(self._seen) >= _SEEN_MAX:
             self._seen.clear()
-        self._seen[identity] = None
+        self._seen[stored_id] = None
         return False
 
     def look_through(self, *, idle: bool = False) -> None:
-        """Give up what calls have not used since the last time; all of it where none follows.
-
-        Without this each call with the weights of a policy would ask the node for them anew.
-        """
+        """Unpin the objects that no call has used since the last eviction, or all if `idle`."""
         self._seen.clear()
         self.has_more = False
         runtime = self.runtime
         with runtime.lock:
-            for identity, was_used in list(self.kept.items()):
+            for stored_id, was_used in list(self.kept.items()):
                 if was_used and not idle:
-                    self.kept[identity] = False
+                    self.kept[stored_id] = False
                 else:
-                    key = runtime.session.references.key_of(identity)
-                    del self.kept[identity]
+                    key = runtime.session.references.key_of(stored_id)
+                    del self.kept[stored_id]
                     runtime.objects.kept_views.pop(key, None)
                     runtime.garbage.append(key)
 
-    def _hold(self, key: Any, identity: bytes) -> bytes:
-        """Take a hold of another process's object; returns its outcome, ELSEWHERE perhaps."""
+    def _hold(self, key: Any, stored_id: bytes) -> bytes:
+        """Take a reference to another process's object and return its outcome, possibly REMOTE."""
         runtime = self.runtime
         references = runtime.session.references
         if self.work is None:
-            self.let_go_ahead()  # Of calls that were cancelled: an actor may never be idle.
-        answers = runtime.rpc.request(
-            messages.HOLD, [identity, *self._next_unknown(identity)], True
+            self.let_go_ahead()  # Left by cancelled calls. An actor may never be idle.
+        replies = runtime.rpc.request(
+            messages.HOLD, [stored_id, *self._next_unknown(stored_id)], True
         )
-        ((_identity, place), *others) = answers
+        ((_stored_id, location), *others) = replies
         if others:
             with runtime.lock:
-                for other, its_place in others:
-                    if its_place is not None:
-                        references.fetched(references.key_of(other), its_place)
+                for other, other_location in others:
+                    if other_location is not None:
+                        references.fetched(references.key_of(other), other_location)
                         self.ahead[other] = references.key_of(other)
-            if (
-                self.work is None
-            ):  # Those of tasks may go to other nodes yet: see actors/tasks/prefetch.py.
+            if self.work is None:  # Tasks may still move to other nodes; see tasks/prefetch.py.
                 runtime.waiter.locate(list(self.ahead.values()), Purpose.PREFETCH)
-        if place is None:
+        if location is None:
             raise errors.ObjectLostError(
-                f"object {identity.hex()} is gone: its owner ended while the call was under way"
+                f"object {stored_id.hex()} is gone: its owner ended while the call was under way"
             )
         with runtime.lock:
-            return references.fetched(key, place)
+            return references.fetched(key, location)
 
-    def _next_unknown(self, identity: bytes) -> list[bytes]:
-        """Return small objects that the next calls take: asking for each costs a round trip."""
+    def _next_unknown(self, stored_id: bytes) -> list[bytes]:
+        """Return the small objects that the next calls take, to request them in the same RPC."""
         references = self.runtime.session.references
-        found: dict[bytes, None] = {}
+        object_ids: dict[bytes, None] = {}
         nbytes = 0
         for data in self.next_calls():
-            for other, place in stored_inputs(data).items():
-                if place[0] != outcome.STORED or other == identity or other in found:
+            for other, location in stored_inputs(data).items():
+                if location[0] != outcome.STORED or other == stored_id or other in object_ids:
                     continue
-                _offset, size = outcome.stored_location(place)
+                _offset, size = outcome.stored_location(location)
                 nbytes += size
-                if nbytes > _AHEAD_BYTES_MAX:  # What is held can't leave memory.
-                    return list(found)
+                if nbytes > _AHEAD_BYTES_MAX:  # A referenced object cannot be spilled.
+                    return list(object_ids)
                 if not references.is_shared(references.key_of(other)):
-                    found[other] = None
-        return list(found)
+                    object_ids[other] = None
+        return list(object_ids)
 
-    def accept(self, held: list[list[bytes]]) -> None:
-        """Take over the holds that a caller has taken for a call that is about to run."""
+    def accept(self, transferred: list[list[bytes]]) -> None:
+        """Accept the references that a caller has transferred for a call that is about to run."""
         runtime = self.runtime
         with runtime.lock:
-            keys = runtime.session.references.accept(held)
-            for key, (identity, _found) in zip(keys, held, strict=True):
-                if identity in self.ahead:
+            keys = runtime.session.references.accept(transferred)
+            for key, (stored_id, _result) in zip(keys, transferred, strict=True):
+                if stored_id in self.ahead:
                     runtime.garbage.append(key)
                 else:
-                    self.ahead[identity] = key
+                    self.ahead[stored_id] = key
 
     def let_go_ahead(self) -> None:
-        """The calls that were to run next have run, or were taken back."""
-        for identity in list(self.ahead):
-            key = self.ahead.pop(identity, None)  # Another thread may have had it.
+        """Release the references taken for upcoming calls, which have run or were stolen."""
+        for stored_id in list(self.ahead):
+            key = self.ahead.pop(stored_id, None)  # Another thread may have taken it.
             if key is not None:
                 self.runtime.garbage.append(key)
 
-    def bring(self, identities: Iterable[bytes]) -> dict[bytes, Key]:
-        """Take holds of all in one request, and have those that are elsewhere brought at a time.
+    def bring(self, object_ids: Iterable[bytes]) -> dict[bytes, Key]:
+        """Take references to all these objects in one RPC, and start fetching the remote ones.
 
-        Returns a key for each object that exists: a local reference that the caller must drop.
+        Returns a key for each object that exists, which is a local reference that the caller must
+        drop.
         """
         runtime = self.runtime
         references = runtime.session.references
         keys: dict[bytes, Key] = {}
         unknown: list[bytes] = []
         with runtime.lock:
-            for identity in identities:
-                key = references.key_of(identity)
+            for stored_id in object_ids:
+                key = references.key_of(stored_id)
                 if references.is_shared(key) and key in runtime.results:
                     references.add(key)
-                    keys[identity] = key
+                    keys[stored_id] = key
                 else:
-                    unknown.append(identity)
+                    unknown.append(stored_id)
         if unknown:
-            answers = runtime.rpc.request(messages.HOLD, unknown, True)
+            replies = runtime.rpc.request(messages.HOLD, unknown, True)
             with runtime.lock:
-                for identity, place in answers:
-                    if place is not None:
-                        key = references.key_of(identity)
-                        references.fetched(key, place)
-                        keys[identity] = key
+                for stored_id, location in replies:
+                    if location is not None:
+                        key = references.key_of(stored_id)
+                        references.fetched(key, location)
+                        keys[stored_id] = key
         runtime.waiter.locate(list(keys.values()), Purpose.ARGUMENT)
         return keys
 
     # -- results ---------------------------------------------------------------------------------
 
     def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
-        """Encode a result for ``client`` as its object ``number``."""
+        """Encode a result for `client` as its object `number`."""
         if type(value) in PLAIN:
             data = _dumps(value, 5)
             if len(data) <= INLINE_BYTES_MAX:
                 return data
         encoded = blob.encode(value)
-        held: list[bytes] = []
+        nested_ids: list[bytes] = []
         runtime = self.runtime
         if encoded.refs:
             with runtime.lock:
                 for ref in encoded.refs:
                     runtime.session.references.share(ref.key)
-                    held.append(ref.id)
-        identity, work = object_id(client, number), self.work
-        # Who had submitted a task that runs once more gives up nothing of what it makes now.
+                    nested_ids.append(ref.id)
+        result_id, work = object_id(client, number), self.work
+        # The submitter of a reconstructed task would never release the new result.
         holder = node_of(client) if work is not None and work.again else client
         if encoded.nbytes > INLINE_BYTES_MAX:
-            found = runtime.objects.write_result(encoded, identity, holder, held)
+            result = runtime.objects.write_result(encoded, result_id, holder, nested_ids)
             if work is not None and work.direct and runtime.connection.welcome["in_cluster"]:
-                # Tasks of threads come together, and the node is to run this one alone again.
+                # The lineage record holds only this call, not its whole batch.
                 call = unpackb(work.payload)[task_number_of(number) - work.first]
                 with runtime.lock:
                     submitted = (work.task_class.number, packb([call]))
-                    runtime.session.outbox.call(messages.LEASED_TASK, identity, *submitted)
-            return found
+                    runtime.session.outbox.call(messages.LEASED_TASK, result_id, *submitted)
+            return result
         data = blob.to_bytes(encoded)
-        if held:
+        if nested_ids:
             with runtime.lock:
-                runtime.session.outbox.call(messages.HOLD_FOR, identity, held, holder)
-            return outcome.holding(held, data)
+                runtime.session.outbox.call(messages.HOLD_FOR, result_id, nested_ids, holder)
+            return outcome.holding(nested_ids, data)
         return data
 
     def make_error(self, error: BaseException, where: str) -> bytes:
-        """Encode what user code raised."""
+        """Encode an exception from user code as an outcome."""
         self.raised(error, where)
         if isinstance(error, ValueError) and "read-only" in str(error):
             error.add_note(_LOCKED)

@@ -1,8 +1,7 @@
-"""What a worker has to do: ranges of tasks, actor calls, actors to start.
+"""A worker's queue of task ranges, actor calls, and actor starts and ends.
 
-What    Data, and the queue that the main thread takes from while the background thread takes
-        back what has not begun.
-Never   runs anything.
+The main thread dequeues work, while the I/O thread may remove tasks that have not started, for work
+stealing or cancellation.
 """
 
 from __future__ import annotations
@@ -19,16 +18,16 @@ from zray.protocol.specs import TaskSpec
 _LOOKS = 8
 
 
-def group_of(where: Any) -> list[Any] | None:
-    """Return [group, bundle, whether children run there] of an option's fields, or None."""
-    if type(where) is not list or len(where) <= 4:
+def group_of(placement: Any) -> list[Any] | None:
+    """Return [placement group, bundle, captures children] from a placement, or None."""
+    if type(placement) is not list or len(placement) <= 4:
         return None
-    _strategy, _node, _soft, _labels, group, *_rest = where
+    _strategy, _node, _soft, _labels, group, *_rest = placement
     return cast("list[Any] | None", group)
 
 
 def captured(group: list[Any] | None) -> list[Any] | None:
-    """Return the group that what runs in one submits its own work to: any bundle, or None."""
+    """Return the placement group that child tasks inherit (with any bundle), or None."""
     if group is None:
         return None
     group_id, _bundle, captures_children = group
@@ -36,7 +35,7 @@ def captured(group: list[Any] | None) -> list[Any] | None:
 
 
 class TaskClass:
-    """A function as this worker runs it."""
+    """A task class as this worker runs it."""
 
     __slots__ = (
         "backlog",
@@ -62,35 +61,35 @@ class TaskClass:
     def __init__(self, row: Sequence[Any], number: int = 0) -> None:
         spec = TaskSpec(*row)
         self.number = number
-        """Of its client."""
+        """The number that its client gave it."""
         self.function_id = spec.function_id
         self.name = spec.name
         self.resources = spec.resources
         self.returns = spec.returns
         self.runs_once = spec.max_retries == 0
-        """None of its tasks may begin twice."""
+        """Its tasks run at most once."""
         self.speculates = spec.speculate
-        """Others may run the same task: of two runs only one has an outcome."""
+        """A task may also run on another worker, and only one attempt delivers an outcome."""
         self.runs_singly = self.runs_once or self.speculates
-        """Each item of a map as if it had been sent alone."""
+        """Each item of a map runs as if it had been submitted alone."""
         self.retries = spec.max_retries
         self.retry_types: bytes | tuple[type[BaseException], ...] | None = spec.retry_types
         self.backlog = spec.generator_backlog
         self.group = group_of(spec.where)
         self.captured = captured(self.group)
         self.writable = spec.writable
-        """Whether arrays among the arguments are copied at once."""
+        """Whether array arguments are copied eagerly."""
         self.looks_left = _LOOKS if spec.auto_resources else 0
-        """What it uses is to be learnt: so many runs of it are measured, however quick."""
+        """The runs that are still measured for automatic sizing, however short they are."""
         self.has_names = spec.has_task_names
-        """Each of its tasks has a name of its own."""
+        """Each of its tasks has its own name."""
         self.function: Any = None
         self.place: Place | None = None
-        """Of the task that ran last: mostly the next one's too."""
+        """The Place of the last task, which the next one can usually reuse."""
 
 
 class TaskRange:
-    """Items [next, high) of a batch that this worker is to run."""
+    """The items [next, high) of a batch, which this worker must run."""
 
     __slots__ = (
         "again",
@@ -133,30 +132,28 @@ class TaskRange:
         self.high = high
         self.mode = mode & 1
         self.again = mode >> 1
-        """Above 0: its objects were lost. Their home gets the outcomes, and not who had submitted
-        it, and of a generator no more than so many returns."""
+        """Positive for lineage reconstruction: the outcomes go to the owner node and not to the
+        submitter. For a generator, it is also the number of returns to reconstruct."""
         self.payload = payload
         self.gpus = gpus
         self.direct = direct
-        """Sent by a lease holder: the node does not count it."""
+        """The range came from a lease holder, so the node does not track it."""
         self.cancelled: set[int] | None = None
         self.superseded: set[int] | None = None
-        """Items that have ended elsewhere: nobody is to hear that they were stopped here."""
+        """Items that another attempt has finished. Their interruption here is not reported."""
         self.used: list[int] | None = None
-        """What its last long task has used, for the next report: see
-        actors/telemetry/resource_usage.py."""
+        """The usage of its last long task, for the next report (telemetry/resource_usage.py)."""
         self.held: list[Any] = []
-        """Keys of arguments that the lease holder has transferred to us: given up at the end."""
+        """Argument references from the lease holder, which are released at the end."""
         self.calls: list[bytes] | None = None
-        """The arguments of all items, once somebody has looked at them."""
+        """The arguments of all items, unpacked on first use."""
 
     @property
     def is_told_by_worker(self) -> bool:
-        """Whether the events of its tasks are ours to make; else the node does, of our reports."""
+        """Whether the worker records its tasks' events. Otherwise the node derives them."""
         return self.direct or (self.task_class.has_names and not self.again)
 
     def name_of(self, item: int) -> str:
-        """Return the name of a task."""
         if not self.task_class.has_names:
             return self.task_class.name
         if self.calls is None:
@@ -165,7 +162,7 @@ class TaskRange:
 
 
 class ActorCall:
-    """One call, in the order its caller sent it."""
+    """A received actor call."""
 
     __slots__ = (
         *("actor", "arguments", "client", "incarnation", "method", "number", "oldest", "returns"),
@@ -177,11 +174,11 @@ class ActorCall:
     ) -> None:
         self.client = client
         self.since = since
-        """When its message came (time.monotonic()); None where that is not known."""
+        """The time.monotonic() at which its message arrived, if known."""
         self.incarnation = incarnation
-        """Of the actor, as its caller knows it: it may come before the start of that life."""
+        """The incarnation that the caller addressed, which may not have started here yet."""
         self.oldest: int | None = None
-        """Of a call that later ones have overtaken: no lower one of its caller comes any more."""
+        """For a call that later ones have overtaken: the lowest number that may still arrive."""
         try:
             self.actor, self.number, self.method, self.returns, self.arguments = row
         except ValueError:
@@ -190,7 +187,7 @@ class ActorCall:
 
 
 class ActorStart:
-    """An actor to be made."""
+    """A request to create an actor."""
 
     __slots__ = ("actor", "arguments", "class_id", "details", "incarnation", "owner")
 
@@ -201,7 +198,7 @@ class ActorStart:
 
 
 class ActorEnd:
-    """Everything that arrived before it has run: end the actor."""
+    """A request to end an actor after the calls that arrived before it."""
 
     __slots__ = ("actor", "incarnation", "killed")
 
@@ -209,14 +206,14 @@ class ActorEnd:
         self.actor = actor
         self.incarnation = incarnation
         self.killed = killed
-        """What has arrived and not begun is not to run."""
+        """Calls that have not started must not run."""
 
 
 Item = TaskRange | ActorCall | ActorStart | ActorEnd
 
 
 class WorkQueue:
-    """The worker's queue. put() and take_back() are called by whichever thread reads."""
+    """The worker's queue. Any thread that reads messages may add or remove work."""
 
     def __init__(self) -> None:
         self.items: deque[Item | None] = deque()
@@ -224,12 +221,12 @@ class WorkQueue:
         self.running: TaskRange | None = None
 
     def ranges(self) -> list[TaskRange]:
-        """Return the ranges behind the running one, in order."""
-        # The copy is one step: whoever takes work from the queue doesn't wait for the lock.
+        """Return the queued ranges in order, without the running one."""
+        # The copy is atomic, because threads dequeue without the lock.
         return [item for item in list(self.items) if isinstance(item, TaskRange)]
 
     def claim(self, work: TaskRange, count: int) -> tuple[int, int]:
-        """Begin up to ``count`` items of a range: returns [low, high), empty at its end."""
+        """Claim up to `count` items of a range; return [low, high), which is empty at the end."""
         with self.lock:
             low = work.next
             high = min(low + count, work.high)
@@ -237,35 +234,36 @@ class WorkQueue:
             return low, high
 
     def unclaim(self, work: TaskRange, item: int) -> int:
-        """Items from ``item`` on have been claimed and not begun: they may be taken back."""
+        """Return the claimed but unstarted items from `item` on, so that they can be stolen."""
         with self.lock:
             work.next = min(work.next, item)
             return item
 
     def take_back(self, count: int | None) -> list[list[Any]]:
-        """Return ranges that have not begun, last first, and forget them."""
+        """Remove up to `count` unstarted tasks from the tail and return their ranges."""
         rows: list[list[Any]] = []
-        left = count if count is not None else 1 << 60
+        remaining = count if count is not None else 1 << 60
         with self.lock:
             ranges = self.ranges()
             if self.running is not None:
                 ranges.insert(0, self.running)
             for work in reversed(ranges):
-                if left <= 0:
+                if remaining <= 0:
                     break
-                taken = min(left, work.high - work.next)
+                taken = min(remaining, work.high - work.next)
                 if taken <= 0 or work.direct:
                     continue
                 rows.append([work.client, work.first, work.high - taken, work.high])
                 work.high -= taken
-                left -= taken
+                remaining -= taken
         rows.reverse()
         return rows
 
     def give_back(self, work: TaskRange) -> tuple[int, int]:
-        """Forget what has not begun of a lease holder's range: returns [low, high).
+        """Remove the unstarted items of a lease holder's range, and return [low, high).
 
-        The first item stays, also while its function is being loaded: its batch has its number.
+        The first item stays, even while its function is loading, because its number names the
+        batch.
         """
         with self.lock:
             low, high = max(work.next, 1), work.high
@@ -273,7 +271,7 @@ class WorkQueue:
             return low, high
 
     def give_back_queued(self) -> list[TaskRange]:
-        """Forget the batches of a lease holder that wait behind the running one."""
+        """Remove and return the lease holder's batches that are queued after the running one."""
         with self.lock:
             queued = [work for work in self.ranges() if work.direct and work.next < work.high]
             for work in queued:
@@ -281,10 +279,10 @@ class WorkQueue:
             return queued
 
     def cancel(self, client: bytes, first: int, item: int, begun: int) -> TaskRange | None:
-        """Mark a task that has not begun as cancelled; None: it is not waiting here.
+        """Mark an unstarted task as cancelled and return its range, or None if it is not waiting.
 
-        Items up to ``begun`` of the running range have begun or ended, later ones have not, though
-        they may be claimed.
+        The running range has started its items up to `last_started`. Later ones may be claimed, but
+        have not started.
         """
         with self.lock:
             ranges = self.ranges()
@@ -302,7 +300,7 @@ class WorkQueue:
         return None
 
     def supersede(self, client: bytes, first: int, item: int) -> None:
-        """An item has ended elsewhere, whether or not it has begun here."""
+        """Record that another attempt has finished an item, whether or not it has started here."""
         with self.lock:
             ranges = self.ranges()
             if self.running is not None:
@@ -312,7 +310,7 @@ class WorkQueue:
                     work.superseded = {*(work.superseded or ()), item}
 
     def find_call(self, client: bytes, number: int) -> ActorCall | None:
-        """Return an actor call that has not begun."""
+        """Return a queued actor call, or None."""
         for item in list(self.items):
             if type(item) is ActorCall and item.number == number and item.client == client:
                 return item

@@ -1,11 +1,11 @@
-"""The worker process: receives work, runs it, sends what came of it.
+"""The main loop of a worker: it receives work, runs it and sends the results.
 
-What    Host joins a Runtime (this worker is a client like any driver), the work queue and the
-        executors. The main thread waits for work the way a driver waits in get: it reads the
-        inbox itself. The background thread answers the node: takes back, cancels, ends.
-        In a worker that actors share, a thread that waits inside a method hands its place to
-        another, so that the actors it waits for can run.
-Never   runs user code anywhere but in the main thread, an actor's own threads or its loop.
+The main thread waits for work as a driver waits in get(): it reads the transport itself. The I/O
+thread handles the control channel: work stealing, cancellation and exit requests. User code runs
+only in the main thread, in an actor's own threads or on its event loop.
+
+In a shared worker, a thread that blocks inside a method starts a substitute, so that the actors
+that it waits for can run.
 """
 
 from __future__ import annotations
@@ -49,40 +49,42 @@ from .work_queue import ActorCall, ActorEnd, ActorStart, TaskClass, TaskRange
 _EARLY_MAX = 10_000
 _NEXT_MAX = 64
 _WHEN_DONE = ("", "max_calls")
-"""Reasons of an EXIT that can wait."""
+"""The reasons for an EXIT that may wait until the worker's own tasks have finished."""
 _ITEMS_IDLE_S = 0.05
-"""A worker that has had nothing to do for so long gets no more of the last map."""
+"""The idle time after which a worker drops its cached map items and pinned arguments."""
 
 
 class Host:
-    """One worker process."""
+    """Connects a worker's CoreWorker, its work queue and its executors."""
 
     def __init__(
-        self, directory: str, process: bytes, begun: tuple[int, int], *, around: Around
+        self, directory: str, process: bytes, started_region: tuple[int, int], *, around: Around
     ) -> None:
         self.lender = Lender(self._is_awaited, self._lend)
         self.runtime = runtime = Runtime(directory, process, "worker", hooks=self._hooks())
-        self.workplace = workplace = Worker(runtime, patiently(partial(Notes, *begun)), around)
-        self.queue = workplace.queue
+        self.workplace = context = Worker(
+            runtime, patiently(partial(Notes, *started_region)), around
+        )
+        self.queue = context.queue
         self.classes: dict[tuple[bytes, int], TaskClass] = {}
-        self.interrupts = Interrupts(runtime, workplace.wake_main)
-        self.tasks = TaskRunner(workplace, self.interrupts, self.lender)
-        self.actors = ActorRunner(workplace)
-        self.repeatable = RepeatableCalls(workplace)
-        workplace.values.next_calls = self._next_calls
+        self.interrupts = Interrupts(runtime, context.wake_main)
+        self.tasks = TaskRunner(context, self.interrupts, self.lender)
+        self.actors = ActorRunner(context)
+        self.repeatable = RepeatableCalls(context)
+        context.values.next_calls = self._next_calls
         self._early: OrderedDict[tuple[bytes, int, int], None] = OrderedDict()
-        """Tasks cancelled before they arrived: the lifeline overtook the inbox."""
+        """Tasks that were cancelled before they arrived: the control channel overtook them."""
         self._awaited: list[int] = []
-        """Cancelled tasks that may come soon: the background thread reads until ours does."""
+        """Cancelled tasks that may arrive soon. The I/O thread reads until the main thread does."""
         runtime.session.served += (self._awaited,)
         self._servers = 1
         self._blocked = 0
         self._told_blocked = False
         self._blocking = threading.Lock()
         self._may_stay = False
-        """Whether we end when nobody needs us any more, and not at once."""
+        """Whether the exit waits until no other process depends on this one."""
         self._waiting_threads = 0
-        """Of the user's own, that wait in get."""
+        """The number of the user's own threads that are blocked in get()."""
         sources.set_fetch(runtime.functions.fetch)
         main_module.answer()
         runtime.connection.control_handlers.update(
@@ -92,10 +94,10 @@ class Host:
                 messages.SUPERSEDED: self._on_superseded,
                 messages.EXIT: self._on_exit,
                 messages.END_ACTOR: self._on_end_actor,
-                messages.EVENTS_WANTED: workplace.events.send,
+                messages.EVENTS_WANTED: context.events.send,
             }
         )
-        debug_state.install(runtime, Running(workplace, self.actors).details)
+        debug_state.install(runtime, Running(context, self.actors).details)
 
     def _hooks(self) -> Hooks:
         # The lambdas look up parts that are built on the runtime, and so do not exist yet.
@@ -118,7 +120,7 @@ class Host:
     # -- the main loop ---------------------------------------------------------------------------
 
     def serve(self) -> int:
-        """Run work until told to end."""
+        """Run work until the worker must exit, and return the exit status."""
         _global_state.set_runtime(self.runtime)
         _global_state.in_worker = True
         self.interrupts.install()
@@ -128,23 +130,23 @@ class Host:
         self.tasks.surroundings.watch()
         self.runtime.start()
         self.workplace.furnish()
-        workplace, runtime, actors = self.workplace, self.runtime, self.actors
-        items, stretch, values = self.queue.items, workplace.events.stretch, workplace.values
-        values.keeper, values.wake_keeper = workplace.main_thread, workplace.stir
+        context, runtime, actors = self.workplace, self.runtime, self.actors
+        items, span, values = self.queue.items, context.events.stretch, context.values
+        values.keeper, values.wake_keeper = context.main_thread, context.stir
         unread, has_work, unfinished = (
             runtime.connection.transport.kept,
             partial(bool, items),
             log_prefix.unfinished,
         )
-        while workplace.exiting is None:
-            if unread and workplace.is_full:
-                workplace.await_room()
+        while context.exiting is None:
+            if unread and context.is_full:
+                context.await_room()
                 continue
-            if actors.loop is not None and not workplace.shared:
+            if actors.loop is not None and not context.shared:
                 values.wake_keeper = None
                 actors.loop.serve(self.perform)
                 break
-            if workplace.shared:
+            if context.shared:
                 values.wake_keeper = None
                 self._serve_shared(substitute=False)
                 break
@@ -153,16 +155,16 @@ class Host:
                     values.let_go_ahead()
                 if unfinished:
                     log_prefix.finish_lines()
-                if stretch.count:
-                    stretch.close(time.monotonic())
-                if workplace.outbound.unsent or runtime.session.outbox:
-                    workplace.outbound.flush()
+                if span.count:
+                    span.close(time.monotonic())
+                if context.outbound.unsent or runtime.session.outbox:
+                    context.outbound.flush()
                     self.tasks.forget_sent()
-                if values.has_more:  # Who is never idle for long would keep all there ever were.
+                if values.has_more:  # Otherwise a worker that is never idle would pin them all.
                     values.look_through()
                     runtime.sender.flush()
-                keeps = self.tasks.keeps_items or bool(values.kept) or self.repeatable.has_news
-                if keeps and not runtime.receiver.wait_for_work(has_work, _ITEMS_IDLE_S):
+                has_cached = self.tasks.keeps_items or bool(values.kept) or self.repeatable.has_news
+                if has_cached and not runtime.receiver.wait_for_work(has_work, _ITEMS_IDLE_S):
                     self.repeatable.tell()
                     self.tasks.let_go()
                     values.look_through(idle=True)
@@ -177,20 +179,20 @@ class Host:
                 self._awaited.clear()
             self.perform(item)
             if items and type(item) is ActorCall:
-                actors.run_following(item, stretch)
-            workplace.linger(stretch)
+                actors.run_following(item, span)
+            context.linger(span)
         return self._finish()
 
     def _next_calls(self) -> list[bytes]:
-        """Return the arguments of what the calling thread is to run next."""
-        workplace = self.workplace
-        if threading.get_ident() != workplace.main_thread:
+        """Return the arguments of the calls that the calling thread will run next."""
+        context = self.workplace
+        if threading.get_ident() != context.main_thread:
             return []
         if self.queue.running is not None:
             return self.tasks.next_calls(_NEXT_MAX)
-        if workplace.shared or self.actors.loop is not None:
+        if context.shared or self.actors.loop is not None:
             return []
-        items = self.queue.items  # Others only add to its end.
+        items = self.queue.items  # Other threads only append.
         following = [items[at] for at in range(min(len(items), _NEXT_MAX))]
         return [item.arguments for item in following if type(item) is ActorCall]
 
@@ -200,10 +202,10 @@ class Host:
     def _finish(self) -> int:
         runtime, events = self.runtime, self.workplace.events
         runtime.sender.flush()
-        # What a task has submitted would end with us, though others may have its refs.
+        # Tasks submitted from here would die with this process, though others may hold their refs.
         runtime.receiver.wait_until(lambda: not (self._may_stay and runtime.session.is_needed))
         events.stretch.close(time.monotonic())
-        events.send()  # Before ACTOR_EXIT: the node ends this process when it has read that.
+        events.send()  # Before ACTOR_EXIT, after which the node kills this process.
         self.actors.close()
         runtime.sender.flush()
         runtime.receiver.drain_outbound(DRAIN_S)
@@ -212,7 +214,6 @@ class Host:
         return 0
 
     def perform(self, item: Any) -> None:
-        """Run one item of the queue."""
         if type(item) is ActorCall:
             self.actors.call(item)
         elif type(item) is TaskRange:
@@ -228,14 +229,14 @@ class Host:
         if start.details["isolation"] == "shared":
             if not self.workplace.shared:
                 self.workplace.shared = True
-                self.workplace.values.let_go_ahead()  # See _accept().
+                self.workplace.values.let_go_ahead()  # See _accept_transfer().
                 self.actors.stretch = None
-                self.queue.items.appendleft(start)  # The loop for shared actors takes it.
+                self.queue.items.appendleft(start)  # _serve_shared() will take it.
                 return
             if self.actors.floor is None and start.details["recovery"] in JOURNALED:
                 self.actors.floor = Floor(self.workplace, self.repeatable)
         elif start.details["async"] and not (start.details["groups"] or self.actors.loop):
-            # Its loop becomes this worker's main loop, and its __init__ runs on it.
+            # The actor's event loop becomes the worker's main loop, and runs __init__ too.
             self.actors.make_loop()
             self.workplace.values.let_go_ahead()
             self.queue.items.appendleft(start)
@@ -245,36 +246,36 @@ class Host:
     # -- shared workers --------------------------------------------------------------------------
 
     def _serve_shared(self, *, substitute: bool) -> None:
-        """Serve sync actors; a substitute ends when the thread it stood in for is back."""
-        items, runtime, workplace = self.queue.items, self.runtime, self.workplace
-        stretch = None if substitute else workplace.events.stretch
+        """Serve sync actors. A substitute returns after the thread that it replaced resumes."""
+        items, runtime, context = self.queue.items, self.runtime, self.workplace
+        span = None if substitute else context.events.stretch
 
         def is_awaited() -> bool:
             return self._has_work() or (substitute and self._servers > 1)
 
-        while workplace.exiting is None:
-            if workplace.is_full:
-                workplace.await_room()
+        while context.exiting is None:
+            if context.is_full:
+                context.await_room()
                 continue
             if substitute and self._resigns():
                 runtime.sender.flush()
                 return
             if not items:
-                if stretch is not None and stretch.count:
-                    stretch.close(time.monotonic())
-                if workplace.values.kept:
-                    workplace.values.look_through(idle=True)
-                if workplace.outbound.unsent or runtime.session.outbox:
-                    workplace.outbound.flush()
-                floor = self.actors.floor
-                if floor is not None and floor.has_news:
+                if span is not None and span.count:
+                    span.close(time.monotonic())
+                if context.values.kept:
+                    context.values.look_through(idle=True)
+                if context.outbound.unsent or runtime.session.outbox:
+                    context.outbound.flush()
+                switcher = self.actors.floor
+                if switcher is not None and switcher.has_news:
                     if not runtime.receiver.wait_for_work(is_awaited, _ITEMS_IDLE_S):
-                        floor.tell()
+                        switcher.tell()
                     continue
                 runtime.receiver.wait_for_work(is_awaited)
                 continue
-            self._perform_shared(stretch)
-            workplace.linger()
+            self._perform_shared(span)
+            context.linger()
 
     def _resigns(self) -> bool:
         with self._blocking:
@@ -283,8 +284,8 @@ class Host:
             self._servers -= 1
             return True
 
-    def _perform_shared(self, stretch: Stretch | None) -> None:
-        # Taking a call and taking its actor are one step: two threads may be at it.
+    def _perform_shared(self, span: Stretch | None) -> None:
+        # Dequeuing a call and claiming its actor must be atomic, because two threads may serve.
         with self.workplace.order:
             try:
                 item = self.queue.items.popleft()
@@ -292,27 +293,27 @@ class Host:
                 return
             claimed = self.actors.claim(item) if type(item) is ActorCall else None
         if type(item) is not ActorCall:
-            if stretch is not None:
-                stretch.close(time.monotonic())
+            if span is not None:
+                span.close(time.monotonic())
             self.perform(item)
         elif claimed is not None:
-            self.actors.run_claimed(claimed, item, stretch)
+            self.actors.run_claimed(claimed, item, span)
 
     def patience_s(self, queued: bool) -> float | None:
-        """Return how long a thread waits before it is reported; None: nobody gains by knowing.
+        """Return how long a thread may block before that is reported, or None for never.
 
-        On a node whose CPUs all wait, a task that no worker has begins only when one is lent: who
-        waits for it says so at once. A call of an actor or a leased worker takes 0.1 ms, and must
-        never cost those two messages.
+        If all of a node's CPUs are held by blocked tasks, a queued task starts only after one is
+        released, so a wait for a queued task is reported at once. An actor call or a leased task
+        takes 0.1 ms, and must not cost the two extra messages.
         """
         if not self.workplace.shared and self.queue.running is None and not self.actors.holds_cpu:
             return None
         return 0.0 if queued and not self.workplace.shared else BLOCKED_AFTER_S
 
     def report_blocked(self, blocked: bool) -> None:
-        """A thread waits in get, or runs again: tell the node when nothing else runs here."""
+        """Record that a thread blocks or resumes, and notify the node if all are blocked."""
         if current_task.current() is None:
-            # A thread of the user's own: nobody gave it a CPU, but others may wait for it.
+            # A thread that the user started holds no CPU, but the task may be waiting for it.
             with self._blocking:
                 self._waiting_threads += 1 if blocked else -1
             if blocked:
@@ -330,25 +331,29 @@ class Host:
         self._lend()
 
     def _is_awaited(self) -> bool:
-        """Whether something is awaited without a thread that is known to wait for it."""
+        """Return whether a result is awaited although no task thread is known to be blocked."""
         if self.workplace.exiting is not None:
             return False
         return bool(self.runtime.session.callbacks or self._waiting_threads)
 
     def _lend(self) -> None:
-        """Tell the node where it has changed whether all that runs here waits."""
+        """Send BLOCKED or UNBLOCKED to the node if the worker's state has changed."""
         with self._blocking:
             running = max(1, self.actors.busy_threads())
-            now = self._blocked >= running or (self.lender.is_idle and not self.workplace.shared)
-            if now == self._told_blocked or not (now is False or self._has_something_to_lend()):
+            is_blocked = self._blocked >= running or (
+                self.lender.is_idle and not self.workplace.shared
+            )
+            if is_blocked == self._told_blocked or not (
+                is_blocked is False or self._has_something_to_lend()
+            ):
                 return
-            self._told_blocked = now
-            self.runtime.sender.notify(messages.BLOCKED if now else messages.UNBLOCKED)
+            self._told_blocked = is_blocked
+            self.runtime.sender.notify(messages.BLOCKED if is_blocked else messages.UNBLOCKED)
 
     def _has_something_to_lend(self) -> bool:
-        """Whether the node gains by knowing: a CPU, or tasks queued behind the waiting one.
+        """Return whether blocking frees anything: a CPU, or tasks queued after the blocked one.
 
-        Two messages for every wait of an actor that holds no CPU would be most of its cost.
+        For an actor that holds no CPU, two messages for every wait would be most of its cost.
         """
         work = self.queue.running
         if work is None:
@@ -359,10 +364,10 @@ class Host:
 
     def _report_blocked_shared(self, blocked: bool) -> None:
         if not _serves_shared.here:
-            return  # On the loop or in a method's own thread: it keeps nobody from serving.
-        floor = self.actors.floor
-        if floor is not None and blocked:
-            floor.waits()
+            return  # An event loop or a pool thread blocks no other actor.
+        switcher = self.actors.floor
+        if switcher is not None and blocked:
+            switcher.waits()
         with self._blocking:
             self._servers += -1 if blocked else 1
             alone = self._servers == 0
@@ -370,14 +375,14 @@ class Host:
                 self._servers = 1
         if alone:
             start_thread(threading.Thread(target=self._stand_in, name="zray-server", daemon=True))
-        if floor is not None and not blocked:
-            floor.goes_on()
+        if switcher is not None and not blocked:
+            switcher.goes_on()
 
     def _stand_in(self) -> None:
         _serves_shared.here = True
         self._serve_shared(substitute=True)
 
-    # -- what arrives ----------------------------------------------------------------------------
+    # -- Incoming messages -----------------------------------------------------------------------
 
     def _on_message(self, sender: bytes, message: list[Any], payloads: list[bytes]) -> None:
         _version, kind, _payload_count, *fields = message
@@ -394,30 +399,30 @@ class Host:
         elif kind == messages.CONSUMED:
             self.workplace.outbound.consumed(sender, *fields)
 
-    def _accept(self, held: list[list[bytes]]) -> None:
-        """A caller has taken holds for us; they are of use where serve() runs the calls."""
-        workplace = self.workplace
-        workplace.values.accept(held)
-        if workplace.shared or self.actors.loop is not None:
-            workplace.values.let_go_ahead()
+    def _accept(self, transferred: list[list[bytes]]) -> None:
+        """Accept transferred references. Only serve()'s own loop can use them; others drop them."""
+        context = self.workplace
+        context.values.accept(transferred)
+        if context.shared or self.actors.loop is not None:
+            context.values.let_go_ahead()
 
     def _queue(self, items: list[Any]) -> None:
-        """Queue what a message has brought, in one step with its end.
+        """Queue a message's work and consume the message, in one atomic step.
 
-        A message whose reader an exception cuts off is obeyed once more: it runs nothing twice.
+        An interrupted message is handled again, and this ensures that nothing runs twice.
         """
         arrived = self.runtime.connection.transport.arrived
         run_all(map(called, (self.queue.items.extend, arrived.__delitem__), (items, 0)))
 
     def _on_run(self, sender: bytes, fields: list[Any], payloads: list[bytes]) -> None:
-        client, number, spec, first, count, low, high, mode, gpus, held = fields
+        client, number, spec, first, count, low, high, mode, gpus, transferred = fields
         key = (client, number)
         task_class = self.classes.get(key)
         if task_class is None:
             task_class = self.classes[key] = TaskClass(spec, number)
         runtime = self.runtime
         if not runtime.connection.transport.knows(client) and mode < 2:
-            # A lease holder's mailbox lies beside ours.
+            # A lease holder is on this node, so its socket is in the same directory.
             runtime.connection.transport.connect(
                 client, f"ipc://{runtime.connection.directory}/{client.hex()}"
             )
@@ -425,9 +430,9 @@ class Host:
         work = TaskRange(
             client, task_class, first, count, low, high, mode, payloads[0], gpus, direct=direct
         )
-        if held:
+        if transferred:
             with runtime.lock:
-                work.held = runtime.session.references.accept(held)
+                work.held = runtime.session.references.accept(transferred)
         early = self._cancelled_early(client, first, low, high) if self._early else ()
         if early:
             work.cancelled = {item for _, _, item in early}
@@ -439,18 +444,18 @@ class Host:
     def _cancelled_early(
         self, client: bytes, first: int, low: int, high: int
     ) -> list[tuple[bytes, int, int]]:
-        known = list(self._early)  # In one step: another thread may add to them.
+        known = list(self._early)  # An atomic copy: another thread may add entries.
         return [
             (owner, batch, item)
             for owner, batch, item in known
             if (owner, batch) == (client, first) and low <= item < high
         ]
 
-    # -- the lifeline (background thread) ----------------------------------------------------------
+    # -- The control channel (I/O thread) --------------------------------------------------------
 
     def _on_reclaim(self, count: int | None) -> None:
         self.runtime.receiver.read_pending()
-        self.tasks.held_up()  # The node would not ask where it had heard of what has ended.
+        self.tasks.held_up()  # The node may be asking only because results are unsent.
         rows = self.queue.take_back(count)
         self.runtime.sender.notify(messages.RECLAIMED, rows)
 
@@ -468,21 +473,21 @@ class Host:
             return
         self.actors.cancel(client, first + item, recursive)
         self._early[(client, first, item)] = None
-        # Its task may be on its way by the mailbox, which nobody reads before user code returns.
+        # The task may be in the transport, which is otherwise not read while user code runs.
         self._awaited.append(item)
         if len(self._early) > _EARLY_MAX:
             self._early.popitem(last=False)
 
     def _begun(self, first: int) -> int:
-        """Return up to which item of a batch the running range has come, if it is of that batch."""
+        """Return the index of the running task, relative to the batch that starts at `first`."""
         running = self.interrupts.running
         return running.at() - first if running is not None else -1
 
     def _on_superseded(self, client: bytes, first: int, item: int) -> None:
-        """Stop a task that has ended elsewhere.
+        """Stop a task that another attempt has finished.
 
-        One that is not here has ended, or is still on its way: then it runs for nothing. To keep
-        the word for it would stop a run that somebody asks for later.
+        A task that is not here has either finished or is in flight, and then runs in vain.
+        Remembering the message for it could stop a later, legitimate attempt.
         """
         self.runtime.receiver.read_pending()
         self.queue.supersede(client, first, item)
@@ -495,20 +500,20 @@ class Host:
         self.runtime.receiver.read_pending()
         end = ActorEnd(actor, incarnation, killed=bool(killed))
         if end.killed:
-            self.actors.kill(end)  # Now, not behind the calls that it is to prevent.
+            self.actors.kill(end)  # Now, ahead of the queued calls that it must prevent.
             self.runtime.sender.notify(messages.ACTOR_KILLED, end.actor, end.incarnation)
         else:
             self.queue.items.append(end)
         self.workplace.wake_main()
 
     def _on_exit(self, reason: str) -> None:
-        # A task's result leaves before context.main is cleared, so an EXIT that can wait may
-        # arrive while the last task still seems to run.
+        # A task's result is sent before current_task.main is cleared, so a graceful EXIT may arrive
+        # while the last task still appears to be running.
         self._may_stay = reason in _WHEN_DONE
         if self.runtime.connection.node_died is not None or not (
             self._may_stay or current_task.main is None
         ):
-            # Nobody is left to report to, or user code is in the way: leave now.
+            # The node is dead or user code is running, so exit immediately.
             self.workplace.leave_now(0 if self.runtime.connection.node_died is None else 1)
         self.workplace.leave(reason or "the node asked")
 
@@ -522,14 +527,11 @@ class _ServesShared(threading.local):
 _serves_shared = _ServesShared()
 
 
-def run(directory: str, process: bytes, begun: tuple[int, int], *, around: Around) -> int:
-    """Be the worker ``process`` of the node in ``directory``.
+def run(directory: str, process: bytes, started_region: tuple[int, int], *, around: Around) -> int:
+    """Run as the worker `process` of the node in `directory`, and return the exit status.
 
     Args:
-        directory: of the node.
-        process: our id.
-        begun: descriptor and region of the memory where we note which calls have begun.
-        around: what we have around us.
+        started_region: the descriptor and region of the memory that records started calls.
     """
     _serves_shared.here = True
-    return Host(directory, process, begun, around=around).serve()
+    return Host(directory, process, started_region, around=around).serve()

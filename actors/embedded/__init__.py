@@ -1,8 +1,7 @@
 """Executes actor calls inside the event loop of a program that embeds zray.
 
 Files (P = pure state machine, S = does I/O):
-
-    service.py        S  a foreign program as the place of its own actors
-    argument_wait.py  S  calls whose arguments are elsewhere, in a program that must not wait
-    generators.py     S  those of a program that must not wait for their consumers
+    service.py        S  the execution context of an embedding program
+    argument_wait.py  S  defers calls until their remote arguments have arrived
+    generators.py     S  runs generators without blocking on their consumers
 """

@@ -1,8 +1,7 @@
-"""Calls whose arguments are on other nodes, in a program that must not wait for them.
+"""Defers calls whose arguments are on other nodes, because an embedding program must not block.
 
-What    AbsentArguments has them brought, and holds a call back until they are here, with all later
-        calls of its actor: they run in the order they came.
-Never   waits, or reads a value.
+A call is held until its arguments have been fetched. All later calls of the same actor are held
+too, so that they run in order.
 """
 
 from __future__ import annotations
@@ -21,81 +20,80 @@ from ..work_queue import ActorCall
 
 
 class _Line:
-    """The calls of one actor that wait; the first for its arguments, the others for it."""
+    """One actor's deferred calls. The first waits for its arguments and blocks the others."""
 
     def __init__(self) -> None:
         self.calls: deque[ActorCall] = deque()
         self.missing: set[Key] = set()
         self.held: list[Key] = []
-        """References that keep the arguments here until the call has run."""
+        """The references that keep the arguments on this node until the call has run."""
 
 
 class AbsentArguments:
-    """What one program waits for.
+    """The deferred calls of one program.
 
     Args:
-        runtime: of the process.
-        wake: called (any thread) when a call may run.
+        wake: called from any thread when a call becomes ready.
     """
 
     def __init__(self, runtime: Runtime, wake: Callable[[], None]) -> None:
         self._runtime = runtime
         self._wake = wake
         self.lines: dict[bytes, _Line] = {}
-        """By actor: while it has one, all its calls come here."""
+        """The queue of each actor that has one. All its calls then pass through that queue."""
         self.ready: deque[bytes] = deque()
         """Actors whose first call may run."""
 
     def holds_back(self, call: ActorCall) -> bool:
-        """Whether a call has to wait: it is kept then, and comes back from take()."""
-        line = self.lines.get(call.actor)
-        if line is None:
-            absent = self._absent(call)
-            if not absent:
+        """Defer a call if necessary and return whether it was. take() returns it later."""
+        queue = self.lines.get(call.actor)
+        if queue is None:
+            remote = self._absent(call)
+            if not remote:
                 return False
-            line = self.lines[call.actor] = _Line()
-            line.calls.append(call)
-            self._bring(call.actor, line, absent)
+            queue = self.lines[call.actor] = _Line()
+            queue.calls.append(call)
+            self._bring(call.actor, queue, remote)
         else:
-            line.calls.append(call)
+            queue.calls.append(call)
         return True
 
     def take(self) -> tuple[ActorCall, list[Key]]:
-        """Return a call whose arguments are here, and references to drop when it has run."""
+        """Return a ready call, and the references to drop after it has run."""
         actor = self.ready.popleft()
-        line = self.lines[actor]
-        call, held = line.calls.popleft(), line.held
-        line.held = []
-        if line.calls:
-            self._bring(actor, line, self._absent(line.calls[0]))
+        queue = self.lines[actor]
+        call, refs = queue.calls.popleft(), queue.held
+        queue.held = []
+        if queue.calls:
+            self._bring(actor, queue, self._absent(queue.calls[0]))
         else:
             del self.lines[actor]
-        return call, held
+        return call, refs
 
     def _absent(self, call: ActorCall) -> list[Key]:
         runtime = self._runtime
-        # What is "stored" lies on the node of its caller.
+        # A STORED outcome refers to the memory of the caller's node.
         is_foreign = call.client[:NODE_PREFIX_BYTES] != runtime.connection.node[:NODE_PREFIX_BYTES]
         return [
-            runtime.session.references.key_of(identity)
-            for identity, found in stored_inputs(call.arguments).items()
-            if is_foreign or found[0] == outcome.ELSEWHERE
+            runtime.session.references.key_of(object_id)
+            for object_id, result in stored_inputs(call.arguments).items()
+            if is_foreign or result[0] == outcome.ELSEWHERE
         ]
 
-    def _bring(self, actor: bytes, line: _Line, keys: list[Key]) -> None:
+    def _bring(self, actor: bytes, queue: _Line, keys: list[Key]) -> None:
         runtime = self._runtime
         with runtime.lock:
             for key in keys:
                 runtime.session.references.restore(key)
-        line.held, line.missing = keys, set(keys)
+        queue.held, queue.missing = keys, set(keys)
         for key in keys:
-            if runtime.waiter.when_ready(key, partial(self._came, actor, line, key)):
-                line.missing.discard(key)
-        if not line.missing:
+            if runtime.waiter.when_ready(key, partial(self._came, actor, queue, key)):
+                queue.missing.discard(key)
+        if not queue.missing:
             self.ready.append(actor)
 
-    def _came(self, actor: bytes, line: _Line, key: Key) -> None:
-        line.missing.discard(key)
-        if not line.missing:
+    def _came(self, actor: bytes, queue: _Line, key: Key) -> None:
+        queue.missing.discard(key)
+        if not queue.missing:
             self.ready.append(actor)
             self._wake()

@@ -1,8 +1,7 @@
-"""Generators in a program that must not wait: each goes on when its consumer has room.
+"""Runs generators in an embedding program, which must never block on a consumer.
 
-What    run() begins a generator and returns; go_on() has the generators make their next values, one
-        each in turns, as often as the program's loop comes by. Other calls run in between.
-Never   waits for a consumer, or leaves a generator unclosed.
+run() only registers a generator. Each iteration of the program's loop then calls advance_all(),
+which takes one item from each ready generator in round-robin order, so other calls run in between.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ _Key = tuple[bytes, int]
 
 
 class _Stream:
-    """One generator, and how far it is."""
+    """One running generator and its position."""
 
     __slots__ = ("backlog", "index", "iterator", "running")
 
@@ -37,13 +36,11 @@ class _Stream:
 
 
 class PacedStreams(Streams):
-    """The generators of one program.
+    """The generators of one embedding program.
 
     Args:
-        values: of the program.
-        outbound: the ways out.
-        wake: called (any thread) when a generator may go on that had to wait.
-        failed: called with what a generator has raised.
+        wake: called from any thread when a paused generator may continue.
+        failed: called with a generator's execution and its exception.
     """
 
     def __init__(
@@ -59,29 +56,29 @@ class PacedStreams(Streams):
         self._failed = failed
         self._open: dict[_Key, _Stream] = {}
         self.ready: deque[_Key] = deque()
-        """Those that can go on, as their consumers have room, in the order of their turns."""
+        """The generators whose consumers have credit, in round-robin order."""
 
-    def run(self, produced: Any, client: bytes, number: int, backlog: int) -> None:
-        """Begin a generator; how many values it had is sent at its end."""
+    def run(self, generator: Any, client: bytes, number: int, backlog: int) -> None:
+        """Register a generator. Its item count is sent after it has finished."""
         caller = current_task.current()
-        assert caller is not None, "it was made by a method"
-        # Of its own: that of the actor is the next call's as soon as we return.
+        assert caller is not None, "a generator is started outside of a method"
+        # It needs its own execution, because the actor's is reused for the next call.
         running = Execution(client, number, caller.name, caller.place)
         key = client, number
-        stream = _Stream(iterator_of(produced), running, backlog)
+        stream = _Stream(iterator_of(generator), running, backlog)
         self.outbound.begin_stream(client, number)
         self.outbound.on_consumed(client, number, lambda: self._moved(key))
         self._open[key] = stream
         self.ready.append(key)
 
     def _moved(self, key: _Key) -> None:
-        """The consumer has taken something, or has gone (any thread)."""
+        """Wake a generator whose consumer has advanced or has gone (any thread)."""
         if key in self._open:
-            self.ready.append(key)  # Perhaps once more: it finds no room then.
+            self.ready.append(key)  # A duplicate entry is harmless.
             self._wake()
 
     def go_on(self, until: float) -> None:
-        """Have each that can make its next value, again and again, until then."""
+        """Advance the ready generators in turn until none is ready or the deadline has passed."""
         while self.ready:
             key = self.ready.popleft()
             stream = self._open.get(key)
@@ -91,24 +88,24 @@ class PacedStreams(Streams):
                 return
 
     def _step(self, key: _Key, stream: _Stream) -> bool:
-        """Make and send one value; returns whether there is room for the next."""
+        """Produce and send one item; return whether there is credit for the next."""
         outbound, running = self.outbound, stream.running
         client, number = key
         if not outbound.has_room(client, number, stream.index, stream.backlog):
-            return False  # Its consumer has moved, and not far enough.
+            return False  # The consumer has not advanced far enough.
         token = current_task.local.set(running)
         try:
             if not outbound.is_abandoned(client, number):
                 value = advance(stream.iterator)
                 if value is not END:
                     item = return_number(number, stream.index + 1)
-                    found = self.values.make_outcome(value, client, item)
-                    outbound.send_item(client, number, stream.index, found)
+                    result = self.values.make_outcome(value, client, item)
+                    outbound.send_item(client, number, stream.index, result)
                     stream.index += 1
                     return outbound.has_room(client, number, stream.index, stream.backlog)
             self._close(key)
-            found = self.values.make_outcome(stream.index, client, number)
-            outbound.reply(client, number, found, False)
+            result = self.values.make_outcome(stream.index, client, number)
+            outbound.reply(client, number, result, False)
         except BaseException as error:
             self._close(key)
             self._failed(running, error)
@@ -126,7 +123,7 @@ class PacedStreams(Streams):
             close()
 
     def cancel(self, client: bytes, number: int) -> Execution | None:
-        """End a generator before its time; returns its execution, None where there is none."""
+        """Close a generator early; return its execution, or None if it is not running."""
         stream = self._open.get((client, number))
         if stream is None:
             return None
@@ -135,7 +132,7 @@ class PacedStreams(Streams):
         return stream.running
 
     def keep_those_of(self, actors: Container[bytes]) -> None:
-        """End the generators of all other actors: their consumers hear of it from the node."""
+        """Close the generators of all other actors. The node notifies their consumers."""
         for key, stream in list(self._open.items()):
             if stream.running.place.actor_id not in actors:
                 self._close(key)

@@ -1,10 +1,9 @@
-"""A program of its own as the place of its actors: what process() runs for the cluster.
+"""The execution context of a program that serves its own objects as actors.
 
-What    Service takes calls as a worker does, and runs them in the turns that the program's loop
-        gives it, by the same runner as a worker's. Its actors are the objects that serve() was
-        given; they stay the program's when they end.
-Never   ends the process, changes its environment or where it looks for modules, or waits for a
-        consumer or caller. Unpickles what is sent to an object that takes data only.
+Service receives calls as a worker does, and runs them with the same executor whenever the program's
+loop calls process(). The objects remain the program's after their actors end. Service never exits
+the process, changes its environment or sys.path, or blocks on a caller. It unpickles nothing that
+is sent to an object that accepts only plain data.
 """
 
 from __future__ import annotations
@@ -40,15 +39,15 @@ from .generators import PacedStreams
 _log = logging.getLogger("zray")
 _OVER = object()
 _ONLY_LIFE = 0
-"""The incarnation of an object that is served: it has no other."""
+"""The incarnation of a served object, which never restarts."""
 
 
 class Service(Workplace):
-    """The actors that live in this program.
+    """Runs the actors of an embedding program.
 
     Args:
-        runtime: of the process, which the program's loop drives.
-        wake: called (any thread) when there is something to run.
+        runtime: the process's CoreWorker, which the program's loop drives.
+        wake: called from any thread when there is work to run.
     """
 
     def __init__(self, runtime: Runtime, wake: Callable[[], None]) -> None:
@@ -60,12 +59,12 @@ class Service(Workplace):
         self._wake = wake
         self._absent = AbsentArguments(runtime, wake)
         self._events: deque[Iterator[None]] = deque()
-        """Events on their way: one message of them in a turn."""
+        """Event reports in progress. Each loop iteration sends one message."""
         self.actors = ActorRunner(self)
         self._offered: dict[bytes, Any] = {}
-        """Objects whose actors have not begun, by what stands for their class."""
+        """Objects whose actors have not started yet, by their stand-in class ids."""
         self._handles: dict[bytes, ActorHandle] = {}
-        """One of each actor here: it lives on when nobody else has any."""
+        """A handle to each served actor, which keeps it alive without other handles."""
         self._data_only: set[bytes] = set()
         self._raised: BaseException | None = None
         runtime.hooks.on_work = self._on_message
@@ -81,41 +80,40 @@ class Service(Workplace):
         install(runtime, Running(self, self.actors).details)
 
     def run_async_on(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Run async methods on the loop that runs in the calling thread."""
-        here = self.actors.loop
-        if here is None or here.loop.is_closed():
+        """Run async methods on this loop, which is running in the calling thread."""
+        current = self.actors.loop
+        if current is None or current.loop.is_closed():
             self.actors.make_loop(loop)
 
-    # -- which objects ---------------------------------------------------------------------------
+    # -- Served objects --------------------------------------------------------------------------
 
     def offer(self, value: Any) -> bytes:
-        """Take an object that is to be an actor; returns what stands for its class."""
-        identity = os.urandom(16)
-        self._offered[identity] = value
-        return identity
+        """Register an object that will become an actor, and return its stand-in class id."""
+        class_id = os.urandom(16)
+        self._offered[class_id] = value
+        return class_id
 
-    def withdraw(self, identity: bytes) -> None:
-        """It is to be none after all."""
-        self._offered.pop(identity, None)
+    def withdraw(self, class_id: bytes) -> None:
+        self._offered.pop(class_id, None)
 
     def keep(self, actor: bytes, handle: ActorHandle) -> None:
-        """An object is an actor from here on, until it is killed or our session ends."""
-        living = self.runtime.session.actors.routes
-        self._handles = {each: its for each, its in self._handles.items() if each in living}
+        """Keep an actor alive until it is killed or this session ends."""
+        routes = self.runtime.session.actors.routes
+        self._handles = {each: other for each, other in self._handles.items() if each in routes}
         self._handles[actor] = handle
 
-    # -- the program's turns ---------------------------------------------------------------------
+    # -- Running work ----------------------------------------------------------------------------
 
     def work(self, until: float) -> bool:
-        """Run what has arrived, for so long; returns whether there is more to do now.
+        """Run queued work until a deadline, and return whether more is ready.
 
-        Raises what the program itself is to get: Ctrl-C, or sys.exit() in the handler of a signal.
+        Raises a KeyboardInterrupt or SystemExit that is meant for the program itself.
 
         Args:
-            until: in the time of time.monotonic(). What has begun then is ended.
+            until: the deadline in time.monotonic(). A call that has started always runs to its end.
         """
-        self.main_thread = threading.get_ident()  # That of the last turn may have ended.
-        items, kept, stretch = (
+        self.main_thread = threading.get_ident()  # The program may use another thread each time.
+        items, unread, span = (
             self.queue.items,
             self.runtime.connection.transport.kept,
             self.events.stretch,
@@ -123,10 +121,10 @@ class Service(Workplace):
         if self._events and next(self._events[0], _OVER) is _OVER:
             self._events.popleft()
         while self._absent.ready and time.monotonic() < until:
-            call, held = self._absent.take()
+            call, refs = self._absent.take()
             self.actors.call(call)
-            self.runtime.garbage.extend(held)
-        while items and not (kept and self.is_full):
+            self.runtime.garbage.extend(refs)
+        while items and not (unread and self.is_full):
             self._perform(items.popleft())
             if self._raised is not None or time.monotonic() >= until:
                 break
@@ -134,9 +132,9 @@ class Service(Workplace):
             self.paced.go_on(until)
         ended = time.monotonic()
         if self.outbound.unsent:
-            self.outbound.flush()  # Somebody may be waiting for it: all else can wait for that.
-        if stretch.count:
-            stretch.close(ended)
+            self.outbound.flush()  # First, because a caller may be blocked on it.
+        if span.count:
+            span.close(ended)
         if self._raised is not None:
             self._raise()
         if self.paced.ready or self._absent.ready or self._events:
@@ -144,24 +142,24 @@ class Service(Workplace):
         return bool(items) and not self.is_full
 
     def _perform(self, item: Any) -> None:
-        actors, absent = self.actors, self._absent
+        actors, waiter = self.actors, self._absent
         if type(item) is ActorCall:
             if item.actor in self._data_only and self._is_refused(item):
                 return
-            takes_others = item.arguments[0] == outcome.RECORD
-            if not ((takes_others or absent.lines) and absent.holds_back(item)):
+            has_refs = item.arguments[0] == outcome.RECORD
+            if not ((has_refs or waiter.lines) and waiter.holds_back(item)):
                 actors.call(item)
         elif type(item) is ActorStart:
             if item.details.get("data_only"):
                 self._data_only.add(item.actor)
             actors.start(item)
             self.withdraw(item.class_id)
-            self.runtime.sender.flush()  # The call behind it may take a minute.
+            self.runtime.sender.flush()  # The next call may take a minute.
         elif type(item) is ActorEnd:
             actors.end(item)
 
     def _execution(self) -> Execution | None:
-        """Return what the caller is part of: other threads are the program's own."""
+        """Return the caller's execution. The program's other threads have none."""
         running = current_task.local.get()
         if running is None and threading.get_ident() == self.main_thread:
             return current_task.main
@@ -171,10 +169,10 @@ class Service(Workplace):
         error, self._raised = self._raised, None
         assert error is not None
         self.runtime.sender.flush()
-        self.runtime.connection.wakeup.set()  # If the program goes on, so do we.
+        self.runtime.connection.wakeup.set()  # So that work resumes if the program continues.
         raise error
 
-    # -- what arrives ----------------------------------------------------------------------------
+    # -- Incoming messages -----------------------------------------------------------------------
 
     def _on_message(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
         _version, kind, _payload_count, *fields = message
@@ -186,14 +184,14 @@ class Service(Workplace):
             items.extend(map(ActorStart, *fields))
         elif kind == messages.CONSUMED:
             self.outbound.consumed(sender, *fields)
-        self._wake()  # It may have been read by a thread that waits for something else.
+        self._wake()  # A thread that waits for something else may have read it.
 
-    def _send_events(self, question: int | None = None) -> None:
-        """To pack those of half a second at once would hold up the program for milliseconds."""
-        self._events.append(self.events.send_in_parts(question))
+    def _send_events(self, request_id: int | None = None) -> None:
+        """Send events incrementally. Packing them all at once would stall the program's loop."""
+        self._events.append(self.events.send_in_parts(request_id))
 
     def _is_refused(self, call: ActorCall) -> bool:
-        """Whether a call has more in it than data; its caller is told, and nothing is unpickled."""
+        """Reject a call that is not plain data without unpickling it; return whether it was."""
         overrides: dict[str, Any] = {}
         if isinstance(call.method, bytes):
             _name, _group, overrides, *_key = unpackb(call.method)
@@ -206,19 +204,19 @@ class Service(Workplace):
         self.actors.calls.reply_all(call, self.values.make_error(error, "the call"))
         return True
 
-    # -- ends ------------------------------------------------------------------------------------
+    # -- Termination -----------------------------------------------------------------------------
 
     def _on_end_actor(self, actor: bytes, incarnation: int, killed: bool) -> None:
         end = ActorEnd(actor, incarnation, killed=bool(killed))
         if end.killed:
-            self._end_killed(end)  # Now, not behind the calls that it is to prevent.
+            self._end_killed(end)  # Now, ahead of the queued calls that it must prevent.
             self.runtime.sender.notify(messages.ACTOR_KILLED, end.actor, end.incarnation)
         else:
             self.runtime.receiver.read_pending()
             self.queue.items.append(end)
 
     def _on_kill(self, actor: bytes, cause: bytes) -> None:
-        """This program kills an actor: one of its own ends here, or the node would wait for us."""
+        """End a local actor that this program kills, or the node would wait for the program."""
         if actor in self._handles:
             self._end_killed(ActorEnd(actor, _ONLY_LIFE, killed=True))
             self.runtime.sender.notify(messages.ACTOR_EXIT, actor, cause)
@@ -233,9 +231,9 @@ class Service(Workplace):
         if running is None:
             self.actors.cancel(client, first + item, recursive)
             return
-        its = client, first + item, running.name
-        found = self.actors.calls.cancelled_outcome(*its, had_begun=True)
-        self.outbound.reply(client, first + item, found, True)
+        call = client, first + item, running.name
+        result = self.actors.calls.cancelled_outcome(*call, had_begun=True)
+        self.outbound.reply(client, first + item, result, True)
         if recursive:
             current_task.cancel_children(self.runtime, running.unwanted)
 
@@ -247,7 +245,7 @@ class Service(Workplace):
             self.actors.calls.failed(instance, call, running, running.name, error)
 
     def close(self) -> None:
-        """End all actors here: their callers hear why. The objects stay as they are."""
+        """End all served actors and notify their callers. The objects are left unchanged."""
         for instance in list(self.actors.instances.values()):
             reason = "the program that served it has closed its session"
             executor = instance.executor
@@ -257,38 +255,35 @@ class Service(Workplace):
         self.paced.keep_those_of(())
         self._handles.clear()
 
-    # -- what runners ask ------------------------------------------------------------------------
+    # -- The ExecutionContext interface ----------------------------------------------------------
 
-    def load_code(self, identity: bytes) -> Any:
-        """Return what makes the instance of an actor: it is there."""
-        value = self._offered[identity]
+    def load_code(self, class_id: bytes) -> Any:
+        """Return a stand-in class that returns the served object."""
+        value = self._offered[class_id]
         return lambda: value
 
-    def linger(self, _stretch: Stretch | None = None, *, more: bool = False) -> None:
-        """Results leave at the end of the turn."""
+    def linger(self, _span: Stretch | None = None, *, more: bool = False) -> None:
+        """Do nothing, because work() flushes at its end."""
 
     def tell_failure(self, label: str, error: BaseException) -> None:
-        """Say in the program's log what nobody waits for."""
         _log.error("zray: %s raised", label, exc_info=error)
 
     def show_held(self, _resources: Mapping[str, int], _gpus: list[str]) -> None:
-        """A program sees what it sees."""
+        """Do nothing, because the program's environment is its own."""
 
     def run_exit_functions(self) -> None:
-        """The program goes on."""
+        """Do nothing, because the program continues."""
 
     def passes_on(self, error: BaseException) -> bool:
-        """Ctrl-C and sys.exit() are the program's, but for exit_actor(): work() raises them."""
+        """Have work() raise KeyboardInterrupt and SystemExit, except for exit_actor()."""
         if not isinstance(error, (KeyboardInterrupt, SystemExit)) or isinstance(error, ActorExit):
             return False
         self._raised = error
-        self._wake()  # An async method is not run by work().
+        self._wake()  # An async method runs outside of work().
         return True
 
     def crash(self, status: int) -> None:
-        """Raise: a program ends when it likes."""
-        raise AssertionError(f"a node ends no program: status {status}")
+        raise AssertionError(f"an embedding program must not be ended: status {status}")
 
     def leave(self, reason: str) -> None:
-        """Raise: a program ends when it likes."""
-        raise AssertionError(f"a node ends no program: {reason}")
+        raise AssertionError(f"an embedding program must not be ended: {reason}")

@@ -1,9 +1,9 @@
-"""The actors that live in this worker: their births, their calls, their ends.
+"""Creates the actors of a worker, runs their calls in order, and ends them.
 
-What    One instance per actor; calls of one caller in the order sent, duplicates dropped by the
-        caller's number. Synchronous methods run in the thread that takes the calls, which is the
-        main thread but in a shared worker; threaded and async actors have an executor.
-Never   starts an actor twice, or lets an exception of user code end the worker.
+Each caller's calls run in the order sent, and duplicates are dropped by the caller's sequence
+number. Synchronous methods run in the thread that dequeues the calls, which is the main thread
+except in a shared worker. Threaded and async actors have their own Executor. An exception from user
+code never ends the worker.
 """
 
 from __future__ import annotations
@@ -48,76 +48,76 @@ from .thread_pool import Threads
 _REMEMBERED_MAX = 10_000
 _TOGETHER_MAX = DIGESTS_MAX - 1
 Life = tuple[bytes, int]
-"""An actor, and which of its incarnations."""
+"""An actor id and an incarnation number."""
 _now = time.monotonic
 
 
 class ActorRunner:
-    """The actors of one worker."""
+    """Manages the actors of one worker."""
 
-    def __init__(self, workplace: Workplace) -> None:
-        self.workplace = workplace
-        self.calls = CallRunner(workplace, self._exit)
+    def __init__(self, context: Workplace) -> None:
+        self.workplace = context
+        self.calls = CallRunner(context, self._exit)
         self.threads = Threads(self.calls, self.call_ended)
         self.loop: EventLoop | None = None
-        """Of async actors, from the first of them on."""
-        self.stretch: Stretch | None = workplace.events.stretch
-        """Of calls that the main thread runs as they come; None in a shared worker, where
-        other threads may take its place."""
+        """The event loop of the async actors, created for the first of them."""
+        self.stretch: Stretch | None = context.events.stretch
+        """The main thread's span of calls. It is None in a shared worker, where other threads may
+        replace the main thread."""
         self.holds_cpu = False
-        """Whether the actor of this (unshared) worker has a CPU it could lend out."""
+        """Whether the actor of a dedicated worker holds a CPU that it can release while blocked."""
         self.lives: Lives[Instance] = Lives()
         self.instances = self.lives.here
-        self._notes = workplace.notes
-        self._answers = workplace.outbound.answers
+        self._notes = context.notes
+        self._answers = context.outbound.answers
         self._far = self._answers.running
         self._turns = threading.Lock()
         self.floor: Floor | None = None
-        """Where several actors with journals live here."""
+        """Set in a shared worker whose actors have journals."""
         self._begins: set[Life] = set()
-        """Those of them that are being made."""
+        """The journaled actors that are being created."""
         self._killed: set[Life] = set()
-        """Those that were killed, and may write their journals until what they run has ended."""
+        """The journaled actors that were killed, but may write until their running call ends."""
         self._unborn: dict[Life, ActorEnd | None] = {}
-        """Those whose async __init__ runs on the loop, and their end where that came early."""
+        """The actors whose async __init__ is running, each with any ActorEnd that came early."""
 
-    def make_loop(self, given: asyncio.AbstractEventLoop | None = None) -> EventLoop:
-        """Make the loop of this worker's async actors, or take the one that runs here."""
-        self.loop = EventLoop(self.calls, self.call_ended, self.ended_by, given)
+    def make_loop(self, external: asyncio.AbstractEventLoop | None = None) -> EventLoop:
+        """Create the loop for async actors, or adopt the embedding program's loop."""
+        self.loop = EventLoop(self.calls, self.call_ended, self.ended_by, external)
         return self.loop
 
-    # -- birth -----------------------------------------------------------------------------------
+    # -- Creation --------------------------------------------------------------------------------
 
     def start(self, start: ActorStart) -> None:
-        """Make the instance, put calls that came before it first in the queue, report."""
-        life = (start.actor, start.incarnation)
+        """Create an actor, requeue the calls that arrived before it, and notify the node."""
+        incarnation_id = (start.actor, start.incarnation)
         if self.floor is None:
             if self.lives.may_begin(start):
                 self._start(start)
             return
         with self._turns:
-            self._begins.add(life)
+            self._begins.add(incarnation_id)
         if self.lives.may_begin(start):
             self._start(start)
         with self._turns:
-            self._begins.discard(life)
-        self._tell_killed(life)
+            self._begins.discard(incarnation_id)
+        self._tell_killed(incarnation_id)
 
     def _start(self, start: ActorStart) -> None:
-        workplace = self.workplace
+        context = self.workplace
         owner, endpoint = start.owner
         if endpoint:
-            workplace.runtime.connection.transport.connect(owner, endpoint)
+            context.runtime.connection.transport.connect(owner, endpoint)
         instance = Instance(start)
-        workplace.runtime.hooks.check_wait = self._refuse_self_wait
+        context.runtime.hooks.check_wait = self._refuse_self_wait
         self.holds_cpu = bool(start.details["resources"].get("CPU"))
-        workplace.runtime.job.captured_group = captured(instance.place.group)
-        began = _now()
+        context.runtime.job.captured_group = captured(instance.place.group)
+        started = _now()
         if self.stretch is not None:
-            self.stretch.close(began)  # Or it would last until this __init__ has ended.
+            self.stretch.close(started)  # Otherwise it would include this __init__.
         raised = None
         try:
-            workplace.show_held(start.details["resources"], start.details["gpus"])
+            context.show_held(start.details["resources"], start.details["gpus"])
             self._choose_executor(instance)
             make = partial(self._make, instance, start)
             if isinstance(instance.executor, (EventLoop, GroupLoops)):
@@ -127,19 +127,19 @@ class ActorRunner:
         except BaseException as error:
             raised = error
         if instance.birth is None or self.loop is None:
-            self._born(instance, start, began, raised)
+            self._born(instance, start, started, raised)
             return
         self._unborn[start.actor, start.incarnation] = None
-        born = partial(self._born, instance, start, began)
-        self.loop.start_hook(instance.birth, instance.running, born)
+        finish = partial(self._born, instance, start, started)
+        self.loop.start_hook(instance.birth, instance.running, finish)
 
     def _born(
-        self, instance: Instance, start: ActorStart, began: float, raised: BaseException | None
+        self, instance: Instance, start: ActorStart, started: float, raised: BaseException | None
     ) -> None:
-        """__init__ has ended: run what waits for that, and tell the node."""
-        workplace, error, exits = self.workplace, None, None
-        if isinstance(raised, SystemExit) and instance.recovery is None and not workplace.shared:
-            exits = raised  # It ends in good order, as when a method does so.
+        """Release an actor's early calls and notify the node, after __init__ has ended."""
+        context, error, exits = self.workplace, None, None
+        if isinstance(raised, SystemExit) and instance.recovery is None and not context.shared:
+            exits = raised  # An orderly exit, as from a method.
         elif raised is not None:
             error = self._died_in_init(raised, instance)
             instance.error = outcome.error(error)
@@ -152,39 +152,39 @@ class ActorRunner:
             f"{instance.class_name}.__init__",
             owner_of(start.actor),
             number_of(start.actor),
-            began,
+            started,
             _now(),
             failed=error is not None,
         )
-        with workplace.order:
+        with context.order:
             older = self.instances.get(start.actor)
             if older is not None:
-                self._abandon(older)  # What tells of its end is still on the way.
+                self._abandon(older)  # Its END_ACTOR is still in flight.
             early = self.lives.begin(instance)
-            # Ahead of what came later, before another thread can take that.
-            workplace.queue.items.extendleft(reversed(early or ()))
+            # Put them ahead of later calls, before another thread can dequeue those.
+            context.queue.items.extendleft(reversed(early or ()))
             interrupted = instance.recovery and instance.recovery.log.interrupted
             if early is not None and interrupted:
-                workplace.queue.items.appendleft(interrupted)
+                context.queue.items.appendleft(interrupted)
         end = self._unborn.pop((start.actor, start.incarnation), None)
         if end is not None:
-            workplace.queue.items.append(end)  # Behind the calls that it came behind.
+            context.queue.items.append(end)  # After the calls that preceded it.
         if early is None:
             instance.ended = True
             self._close_journal(instance)
             return
-        with workplace.runtime.lock:
-            workplace.runtime.session.outbox.message(
-                workplace.runtime.connection.node,
+        with context.runtime.lock:
+            context.runtime.session.outbox.message(
+                context.runtime.connection.node,
                 messages.ACTOR_STARTED,
                 [[start.actor, start.incarnation, instance.error]],
             )
-        workplace.outbound.started()
+        context.outbound.started()
         if exits is not None:
             self._exit(instance, f"{instance.class_name}.__init__", exits)
 
     def _refuse_self_wait(self, keys: Sequence[int | bytes], timeout_s: float | None) -> None:
-        """Raise if a method waits for a call to its own actor, which is queued behind it."""
+        """Raise if a method waits for a call to its own actor, which is queued after it."""
         running = current_task.main
         if running is None or not running.place.is_serial:
             return
@@ -194,9 +194,9 @@ class ActorRunner:
             if route is None or route.actor != running.place.actor_id:
                 continue
             if threading.get_ident() != self.workplace.main_thread:
-                return  # The actor goes on while a thread of its own waits.
+                return  # The actor continues while one of its threads waits.
             if key not in (running.children or ()):
-                continue  # An earlier method made this call, and its reply may be on the way.
+                continue  # An earlier method made this call, and its reply may be in flight.
             text = (
                 f"deadlock: {running.name} waits for a call to its own actor, which cannot start"
                 " before this method returns. Call the method on self, return the ObjectRef, or"
@@ -239,9 +239,9 @@ class ActorRunner:
         running.client, running.number = start.owner[0], 0
         with self.calls.entered(running):
             if instance.details.get("recovery") in JOURNALED:
-                # Before the class is here: its module may take functions that are recorded.
+                # Patch the clocks before the class's module can import them by name.
                 instance.recovery = Recovery(self.workplace, instance, self._exit, floor=self.floor)
-            # What __init__ leaves to the loop runs later, as a part of this actor.
+            # Tasks that __init__ schedules on the loop inherit this context.
             before = current_task.local.set(running)
             try:
                 with self._on_floor(instance):
@@ -258,7 +258,7 @@ class ActorRunner:
             args, kwargs = load(start.arguments, instance.writable)
             if not inspect.iscoroutinefunction(getattr(cls, "__init__", None)):
                 return cls(*args, **kwargs)
-            # What a call of the class does, but that the loop runs __init__.
+            # Do what calling the class does, but leave __init__ to the loop.
             value = cls.__new__(cls, *args, **kwargs)
             instance.birth = value.__init__(*args, **kwargs)
             return value
@@ -271,15 +271,15 @@ class ActorRunner:
 
     @contextmanager
     def _on_floor(self, instance: Instance) -> Iterator[None]:
-        """Give the process to an actor with a journal, where it is not the only one."""
-        floor = self.floor
-        if floor is None or instance.recovery is None or not floor.take(instance.recovery):
+        """Switch to the context of a journaled actor, if it shares this worker."""
+        switcher = self.floor
+        if switcher is None or instance.recovery is None or not switcher.take(instance.recovery):
             yield
             return
         try:
             yield
         finally:
-            floor.leave()
+            switcher.leave()
 
     def _died_in_init(self, error: BaseException, instance: Instance) -> bytes:
         if isinstance(error, errors.ReplayError):
@@ -287,7 +287,7 @@ class ActorRunner:
                 instance.recovery.keep_failed()
             return encode_exception(error, where=instance.class_name, pid=os.getpid())
         if isinstance(error, errors.RuntimeEnvSetupError):
-            # What the installer says is what its callers need, not where we have raised it.
+            # Callers need the installer's output, not a traceback through zray.
             return encode_exception(error, where=instance.class_name, pid=os.getpid())
         name = f"{instance.class_name}.__init__"
         report = errors.TaskError.from_exception(
@@ -322,28 +322,28 @@ class ActorRunner:
             if self.loop is None or not self.loop.runs_at_once(instance, call):
                 self._hand_over(instance, call)
             return
-        self._notes.numbers[instance.places[call.client]] = call.number  # As begins() does.
+        self._notes.numbers[instance.places[call.client]] = call.number  # Inlines record_start().
         current_task.main = instance.running
         try:
             self.calls.execute(instance, call, instance.running, self.stretch)
         finally:
             current_task.main = None
 
-    def run_following(self, before: ActorCall, stretch: Stretch) -> None:
-        """Run the calls that follow one of the same caller, as long as its result may wait.
+    def run_following(self, previous: ActorCall, span: Stretch) -> None:
+        """Run the same caller's next calls, until the first result is due to be flushed.
 
-        What was looked at for that one is so for them: the looks cost more than a quick call. For
-        the main thread of a worker that has one actor.
+        They skip the checks that the first call has passed, which cost more than a quick call. Only
+        the main thread of a dedicated worker uses this.
         """
-        workplace, calls, client = self.workplace, self.calls, before.client
-        instance, outbound = self.instances.get(before.actor), workplace.outbound
+        context, calls, client = self.workplace, self.calls, previous.client
+        instance, outbound = self.instances.get(previous.actor), context.outbound
         if instance is None or not instance.runs_plainly(client) or not outbound.unsent:
             return
-        until = min(outbound.since + outbound.linger_s, stretch.began + LINGER_S)
-        items, last, far = workplace.queue.items, instance.last, self._far.get(client)
-        begun, place = self._notes.numbers, instance.places[client]
-        workplace.runtime.timers.arm_late()  # The next one may take long.
-        while items and _now() < until and not instance.ended and workplace.exiting is None:
+        until = min(outbound.since + outbound.linger_s, span.began + LINGER_S)
+        items, last, remote_calls = context.queue.items, instance.last, self._far.get(client)
+        started, slot = self._notes.numbers, instance.places[client]
+        context.runtime.timers.arm_late()  # The next call may take long.
+        while items and _now() < until and not instance.ended and context.exiting is None:
             call = items[0]
             if (
                 type(call) is not ActorCall
@@ -356,42 +356,42 @@ class ActorRunner:
                 return
             items.popleft()
             number = last[client] = call.number
-            if far is not None:
-                far[number] = None
+            if remote_calls is not None:
+                remote_calls[number] = None
             if not calls.cancelled or not calls.was_cancelled(call):
-                begun[place] = number
+                started[slot] = number
                 current_task.main = instance.running
                 try:
-                    calls.execute(instance, call, instance.running, stretch)
+                    calls.execute(instance, call, instance.running, span)
                 finally:
                     current_task.main = None
 
     def _run_on(self, instance: Instance, client: bytes) -> None:
-        """Run the calls behind one whose results may wait as well, as long as they are like it.
+        """Do as run_following() does for the logged calls of a journaled actor.
 
-        What was looked at for that one is so for them: a journal costs less than these looks.
+        The checks that this skips cost more than the journal itself.
         """
-        workplace, cancelled = self.workplace, self.calls.cancelled
-        items = workplace.queue.items
-        written: deque[ActorCall] = instance.recovery.log.pending
-        last, far, stretch = instance.last, self._far.get(client), self.stretch
-        run, until = instance.recovery.executor.run, workplace.may_wait_until()
-        while written and _now() < until and workplace.exiting is None:
-            call = written[0]
+        context, cancelled = self.workplace, self.calls.cancelled
+        items = context.queue.items
+        logged: deque[ActorCall] = instance.recovery.log.pending
+        last, remote_calls, span = instance.last, self._far.get(client), self.stretch
+        run, until = instance.recovery.executor.run, context.may_wait_until()
+        while logged and _now() < until and context.exiting is None:
+            call = logged[0]
             if call.client != client or call.number <= last[client] or items[0] is not call:
                 return
             if cancelled and (client, call.number) in cancelled:
                 return
             items.popleft()
             last[client] = call.number
-            if far is not None:
-                far[call.number] = None
-            run(call, stretch)
+            if remote_calls is not None:
+                remote_calls[call.number] = None
+            run(call, span)
 
     def _admit(self, instance: Instance, call: ActorCall) -> bool:
-        """Whether this call is to run: not a duplicate, not cancelled, no failed __init__."""
+        """Return whether a call may run: it is new, not cancelled, and __init__ has succeeded."""
         client, number = call.client, call.number
-        if client not in instance.places:  # A life before this one may have known it.
+        if client not in instance.places:  # `last_numbers` may come from a checkpoint.
             instance.places[client] = self._notes.open(instance.actor, client)
             self._answers.met(client)
         if call.oldest is not None:
@@ -408,7 +408,7 @@ class ActorRunner:
         if not self.workplace.runtime.connection.transport.knows(client):
             self._connect(client)
         if instance.error is not None:
-            return False  # The node tells all who call it, when its name is free.
+            return False  # The node notifies all callers after it has freed the name.
         if not self.calls.cancelled or not self.calls.was_cancelled(call):
             return True
         if instance.recovery is not None:
@@ -416,7 +416,7 @@ class ActorRunner:
         return False
 
     def _answer_again(self, instance: Instance, call: ActorCall) -> None:
-        """A duplicate: its outcome is on the way or was delivered, if no link has ended since."""
+        """Handle a duplicate call. It needs a reply only if a restart or a broken link lost one."""
         if instance.recovery is not None:
             instance.recovery.executor.skip(call, cancelled=False)
             if instance.recovery.executor.resend(call):
@@ -432,27 +432,27 @@ class ActorRunner:
             error = errors.ActorUnavailableError(text, actor_id=instance.actor.hex(), reason=reason)
             return outcome.error(encode_exception(error, where="actor", pid=os.getpid()))
 
-        for each, found in self._answers.again(client, number, call.returns, lost=lost):
-            outbound.reply(client, each, found, True)
+        for each, result in self._answers.again(client, number, call.returns, lost=lost):
+            outbound.reply(client, each, result, True)
         if call.returns == STREAMING:
             outbound.consumed(client, number, -1)
 
     def _connect(self, client: bytes) -> None:
-        """Open the way back to a caller: its mailbox lies beside ours."""
+        """Connect back to a caller, whose socket is in the node's directory."""
         runtime = self.workplace.runtime
         runtime.connection.transport.connect(
             client, f"ipc://{runtime.connection.directory}/{client.hex()}"
         )
 
     def claim(self, call: ActorCall) -> Instance | None:
-        """In a shared worker: take the actor for this call, or queue the call behind another.
+        """Claim an actor of a shared worker for this call, or queue the call if the actor is busy.
 
-        The caller holds the order lock, and runs what it has claimed with run_claimed().
+        The caller holds the dequeue lock, and then passes a claimed actor to run_claimed().
         """
         instance = self.lives.of(call)
         if instance is None:
             return None
-        # Who has a journal looks when it is the call's turn: what it finds is to be written.
+        # A journaled actor admits a call only at its turn, because it must log the decision.
         if instance.recovery is None and not self._admit(instance, call):
             return None
         if instance.executor is not None:
@@ -468,7 +468,7 @@ class ActorRunner:
         return instance if instance.busy else None
 
     def _claim_following(self, instance: Instance, call: ActorCall) -> None:
-        """Take the calls of the same actor that follow: its journal has them in one record."""
+        """Also dequeue the actor's next calls, so that its journal logs them in one record."""
         items, waiting = self.workplace.queue.items, instance.waiting
         while items and len(waiting) < _TOGETHER_MAX:
             following = items[0]
@@ -485,17 +485,17 @@ class ActorRunner:
             instance.outstanding += 1
         instance.executor.submit(instance, call)
 
-    def run_claimed(self, instance: Instance, call: ActorCall, stretch: Stretch | None) -> None:
-        """Run a call and those that have queued up behind it meanwhile."""
+    def run_claimed(self, instance: Instance, call: ActorCall, span: Stretch | None) -> None:
+        """Run a call, and then those that have queued up for the same actor."""
         running: ActorCall | None = call
         while running is not None:
             if instance.recovery is None:
                 self.calls.begins(instance, running)
                 with self.calls.entered(instance.running):
-                    self.calls.execute(instance, running, instance.running, stretch)
+                    self.calls.execute(instance, running, instance.running, span)
             else:
-                self._run_on_floor(instance, running, stretch)
-            self.workplace.linger(stretch, more=bool(instance.waiting))
+                self._run_on_floor(instance, running, span)
+            self.workplace.linger(span, more=bool(instance.waiting))
             with self._turns:
                 if instance.ended:
                     instance.waiting.clear()
@@ -507,34 +507,34 @@ class ActorRunner:
             self._close_journal(instance)
             self._tell_killed((instance.actor, instance.incarnation))
 
-    def _run_on_floor(self, instance: Instance, call: ActorCall, stretch: Stretch | None) -> None:
-        floor = self.floor
-        assert floor is not None
-        floor.take(instance.recovery)
+    def _run_on_floor(self, instance: Instance, call: ActorCall, span: Stretch | None) -> None:
+        switcher = self.floor
+        assert switcher is not None
+        switcher.take(instance.recovery)
         try:
             with self.calls.entered(instance.running):
                 if not instance.ended and self._admit(instance, call):
-                    instance.recovery.executor.run(call, stretch)
+                    instance.recovery.executor.run(call, span)
         finally:
-            floor.leave()
+            switcher.leave()
 
     # -- cancelling --------------------------------------------------------------------------------
 
     def cancel(self, client: bytes, number: int, recursive: bool) -> None:
-        """Cancel a call: one that has not begun never does (background thread)."""
-        workplace = self.workplace
+        """Cancel a call. One that has not started never will (I/O thread)."""
+        context = self.workplace
         execution = self._cancel_running(client, number)
         if execution is not None:
             if recursive:
-                current_task.cancel_children(workplace.runtime, execution.unwanted)
+                current_task.cancel_children(context.runtime, execution.unwanted)
             return
-        call = workplace.queue.find_call(client, number) or self._find_waiting(client, number)
+        call = context.queue.find_call(client, number) or self._find_waiting(client, number)
         self.calls.cancelled[(client, number)] = call is not None
         if len(self.calls.cancelled) > _REMEMBERED_MAX:
             self.calls.cancelled.popitem(last=False)
         if call is not None:
             self.calls.reply_cancelled(call)
-            workplace.runtime.sender.flush()
+            context.runtime.sender.flush()
 
     def _cancel_running(self, client: bytes, number: int) -> Execution | None:
         for execution in [
@@ -544,36 +544,36 @@ class ActorRunner:
             if execution is not None and (execution.client, execution.at()) == (client, number):
                 execution.cancel(number)
                 return execution
-        found = (each.cancel(client, number) for each in self._executors())
-        return next(filter(None, found), None)
+        executions = (each.cancel(client, number) for each in self._executors())
+        return next(filter(None, executions), None)
 
     def _find_waiting(self, client: bytes, number: int) -> ActorCall | None:
         for instance in list(self.instances.values()):
             for call in list(instance.waiting):
                 if call.number == number and call.client == client:
                     return call
-        found = (each.find_waiting(client, number) for each in self._executors())
-        return next(filter(None, found), None)
+        calls = (each.find_waiting(client, number) for each in self._executors())
+        return next(filter(None, calls), None)
 
     def waiting_calls(self) -> list[ActorCall]:
-        """Return the calls that have been taken and have not begun (any thread)."""
-        behind = [call for each in list(self.instances.values()) for call in list(each.waiting)]
-        taken = [call for each in self._executors() for call in each.waiting()]
-        return [*behind, *self.lives.waiting(), *taken]
+        """Return the calls that were dequeued but have not started (any thread)."""
+        queued = [call for each in list(self.instances.values()) for call in list(each.waiting)]
+        submitted = [call for each in self._executors() for call in each.waiting()]
+        return [*queued, *self.lives.waiting(), *submitted]
 
     def _executors(self) -> list[Executor]:
         return [self.threads, *self.loops()]
 
     def loops(self) -> list[EventLoop]:
-        """Return the loops of async actors here (any thread)."""
-        found = [] if self.loop is None else [self.loop]
+        """Return the event loops of all async actors (any thread)."""
+        loops = [] if self.loop is None else [self.loop]
         for instance in list(self.instances.values()):
             if isinstance(instance.executor, GroupLoops):
-                found += instance.executor.loops()
-        return found
+                loops += instance.executor.loops()
+        return loops
 
     def busy_threads(self) -> int:
-        """Return how many threads run methods beside the main one."""
+        """Return the number of threads, other than the main one, that are running methods."""
         groups = [
             group
             for instance in list(self.instances.values())
@@ -582,57 +582,57 @@ class ActorRunner:
         ]
         return self.threads.busy + sum(group.running > 0 for group in groups)
 
-    # -- ends ------------------------------------------------------------------------------------
+    # -- Termination -----------------------------------------------------------------------------
 
     def kill(self, end: ActorEnd) -> None:
-        """The actor of a shared worker was killed: begin no more of its calls."""
+        """Kill an actor of a shared worker: none of its remaining calls may start."""
         instance = self.lives.meant_by(end)
-        life = (end.actor, end.incarnation)
+        incarnation_id = (end.actor, end.incarnation)
         if instance is not None:
             self._abandon(instance)
         if self.floor is None:
             return
         with self._turns:
-            self._killed.add(life)
-            if life in self._begins or (instance is not None and instance.busy):
-                return  # What runs is in its journal.
+            self._killed.add(incarnation_id)
+            if incarnation_id in self._begins or (instance is not None and instance.busy):
+                return  # The running call may still write to the journal.
         if instance is not None:
             self._close_journal(instance)
-        self._tell_killed(life)
+        self._tell_killed(incarnation_id)
 
-    def _tell_killed(self, life: Life) -> None:
-        """Nothing of a life runs any more: if it was killed, the next one may begin."""
+    def _tell_killed(self, incarnation_id: Life) -> None:
+        """Confirm that a killed incarnation has stopped running, so that the next one may start."""
         with self._turns:
-            if life not in self._killed:
+            if incarnation_id not in self._killed:
                 return
-            self._killed.discard(life)
-        self.workplace.runtime.sender.notify(messages.ACTOR_EXIT, life[0], b"")
+            self._killed.discard(incarnation_id)
+        self.workplace.runtime.sender.notify(messages.ACTOR_EXIT, incarnation_id[0], b"")
 
     def _close_journal(self, instance: Instance) -> None:
         if self.floor is not None and instance.recovery is not None:
             self.floor.ended(instance.recovery)
 
     def end(self, end: ActorEnd) -> None:
-        """No handle is left."""
+        """End an actor whose last handle was dropped, after its pending calls."""
         instance = self.lives.meant_by(end)
         if instance is None:
-            life = (end.actor, end.incarnation)
-            if life in self._unborn:
-                self._unborn[life] = end
+            incarnation_id = (end.actor, end.incarnation)
+            if incarnation_id in self._unborn:
+                self._unborn[incarnation_id] = end
             return
         if instance.outstanding or instance.busy:
-            instance.ending = True  # The last of them ends it.
+            instance.ending = True  # The last call will end it.
         else:
             self._end_now(instance, b"")
 
     def _abandon(self, instance: Instance) -> None:
-        """What has not begun in this life is not to run in it."""
+        """Drop an incarnation and all its unstarted calls."""
         self._drop(instance, b"")
         if instance.executor is not None:
             instance.executor.abandon(instance)
 
     def call_ended(self, instance: Instance) -> None:
-        """An executor has ended a call."""
+        """Account for a call that an Executor has finished."""
         with self._turns:
             instance.outstanding -= 1
             last = instance.ending and instance.outstanding == 0
@@ -640,7 +640,7 @@ class ActorRunner:
             self._end_now(instance, b"")
 
     def ended_by(self, error: BaseException) -> None:
-        """SystemExit has left a task that user code started on the loop: whose, nobody knows."""
+        """Handle an exit exception from a user's asyncio task, whose actor is unknown."""
         if isinstance(error, SystemExit) and not self.workplace.shared:
             for instance in list(self.instances.values()):
                 self._exit(instance, "a task of its event loop", error)
@@ -648,14 +648,14 @@ class ActorRunner:
             traceback.print_exception(error)
 
     def _exit(self, instance: Instance, label: str, error: SystemExit) -> None:
-        """A method has called exit_actor() or sys.exit(): with a status that is a crash."""
+        """End an actor after exit_actor() or sys.exit(). A nonzero status counts as a crash."""
         if not (isinstance(error, ActorExit) or error.code in (None, 0) or self.workplace.shared):
             self.workplace.crash(error.code if isinstance(error.code, int) else 1)
-        what = str(error) if isinstance(error, ActorExit) else f"sys.exit({error.code!r})"
-        self.dismiss(instance, f"it ended itself: {what} in {label}", where=label)
+        cause = str(error) if isinstance(error, ActorExit) else f"sys.exit({error.code!r})"
+        self.dismiss(instance, f"it ended itself: {cause} in {label}", where=label)
 
     def dismiss(self, instance: Instance, reason: str, *, where: str) -> None:
-        """End an actor: calls of it that have no outcome fail with this reason."""
+        """End an actor, and fail its pending calls with this reason."""
         text = f"{instance.described} is dead: {reason}; {instance.advice}"
         died = errors.ActorDiedError(text, actor_id=instance.actor.hex(), reason=reason)
         self._end_now(instance, outcome.error(encode_exception(died, where=where)))
@@ -664,13 +664,13 @@ class ActorRunner:
         if instance.ended:
             return
         self._drop(instance, cause)
-        workplace = self.workplace
+        context = self.workplace
 
         def report() -> None:
-            workplace.runtime.sender.flush()
-            workplace.runtime.sender.notify(messages.ACTOR_EXIT, instance.actor, cause)
+            context.runtime.sender.flush()
+            context.runtime.sender.notify(messages.ACTOR_EXIT, instance.actor, cause)
 
-        if workplace.shared:
+        if context.shared:
             with self._on_floor(instance):
                 loop = self._shut_down(instance, then=report)
             if loop is None:
@@ -678,14 +678,14 @@ class ActorRunner:
             if not instance.busy:
                 self._close_journal(instance)
         else:
-            workplace.leave(f"actor {instance.class_name} has ended")
+            context.leave(f"actor {instance.class_name} has ended")
 
     def _drop(self, instance: Instance, cause: bytes) -> None:
         instance.ended = True
         self.lives.over(instance, cause, stays=not self.workplace.shared)
         if self.workplace.shared:
-            for place in instance.places.values():
-                self._notes.close(place)
+            for slot in instance.places.values():
+                self._notes.close(slot)
 
     @calls_user_code
     def _shut_down(
@@ -699,7 +699,7 @@ class ActorRunner:
         executor = instance.executor
         running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.place)
         value, instance.value = instance.value, None
-        instance.methods.clear()  # They hold the instance.
+        instance.methods.clear()  # They refer to the instance.
         hook: Any = getattr(value, "__ray_shutdown__", None)
 
         def stop_executor() -> None:
@@ -730,7 +730,7 @@ class ActorRunner:
         return None
 
     def close(self) -> None:
-        """The worker ends in good order: the actor's last moment, then word to the node."""
+        """Run the shutdown hooks and exit functions, and then report the actors' exits."""
         instances = list(self.instances.values())
         for instance in instances:
             if instance.error is None and (loop := self._shut_down(instance)) is not None:

@@ -1,9 +1,7 @@
-"""Runs one call of an actor, in whichever thread or coroutine, and replies.
+"""Runs one actor call in the calling thread, and sends its reply.
 
-What    execute() runs a synchronous method; the event loop awaits the others and replies with the
-        same methods. What a method has raised goes to the caller; where it ends its actor, the
-        runner of actors hears of it.
-Never   decides when a call begins.
+execute() runs synchronous methods. The event loop awaits async ones itself, and uses the reply
+methods here. A method's exception goes to the caller, unless it ends the actor.
 """
 
 from __future__ import annotations
@@ -35,11 +33,11 @@ _now = time.monotonic
 
 
 Reply = Callable[[bytes, int, bytes, bool], None]
-"""Takes caller, number, outcome, and whether that is more than a plain value."""
+"""Takes the caller, the number, the outcome, and whether that is more than a plain value."""
 
 
 class ValuesOfCalls(Protocol):
-    """Arguments in, outcomes out: those of the worker, or of an actor that has a journal."""
+    """Loads arguments and encodes results. A journaled actor wraps the worker's ValueIO."""
 
     def load_arguments(
         self, data: bytes, writable: bool = False
@@ -47,51 +45,50 @@ class ValuesOfCalls(Protocol):
         """Return (args, kwargs)."""
 
     def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
-        """Encode a result for ``client`` as its object ``number``."""
+        """Encode a result for `client` as its object `number`."""
 
     def make_error(self, error: BaseException, where: str) -> bytes:
-        """Encode what user code raised."""
+        """Encode an exception from user code as an outcome."""
 
 
 class CallRunner:
-    """What runs the calls of one worker's actors.
+    """Runs the calls of one worker's actors.
 
     Args:
-        workplace: of the worker.
-        exits: told of an actor whose method has ended it: the actor, the method, its SystemExit.
-        values: that calls take and give; None: those of the worker.
-        reply: takes their outcomes; None: they are sent.
+        exits: called with the actor, the method name and the SystemExit if a method exits.
+        values: replaces the worker's ValueIO.
+        reply: receives the outcomes, which are otherwise sent to the callers.
     """
 
     def __init__(
         self,
-        workplace: Workplace,
+        context: Workplace,
         exits: Callable[[Instance, str, SystemExit], None],
         *,
         values: ValuesOfCalls | None = None,
         reply: Reply | None = None,
     ) -> None:
-        self.workplace = workplace
-        self.values: ValuesOfCalls = workplace.values if values is None else values
-        self.ran = workplace.events.ran
+        self.workplace = context
+        self.values: ValuesOfCalls = context.values if values is None else values
+        self.ran = context.events.ran
         self.cancelled: OrderedDict[tuple[bytes, int], bool] = OrderedDict()
-        """Calls that must not begin; whether their callers know."""
-        self.reply: Reply = workplace.outbound.reply if reply is None else reply
+        """Calls that must not start, each with whether its caller has been notified."""
+        self.reply: Reply = context.outbound.reply if reply is None else reply
         self._exits = exits
-        self._notes = workplace.notes
+        self._notes = context.notes
 
     def begins(self, instance: Instance, call: ActorCall) -> None:
-        """Note that a call begins: who hears of this worker's end does not send it again.
+        """Record that a call starts, so that a crash does not resend it without using a retry.
 
-        Calls of one actor may begin in another order than they came: the caller holds the lock
-        under which they do.
+        Concurrent calls of one actor may start out of order, so the caller holds the lock under
+        which they start.
         """
-        numbers, place = self._notes.numbers, instance.places[call.client]
-        if numbers[place] < call.number:
-            numbers[place] = call.number
+        numbers, slot = self._notes.numbers, instance.places[call.client]
+        if numbers[slot] < call.number:
+            numbers[slot] = call.number
 
     def entered(self, running: Execution) -> _Entered:
-        """Return a context manager: the calling thread runs this execution."""
+        """Return a context manager that makes this the calling thread's execution."""
         return _Entered(running, threading.get_ident() == self.workplace.main_thread)
 
     @calls_user_code
@@ -100,9 +97,9 @@ class CallRunner:
         instance: Instance,
         call: ActorCall,
         running: Execution,
-        stretch: Stretch | None = None,
+        span: Stretch | None = None,
     ) -> None:
-        """Run one call in this thread and reply. A stretch is that of the calling thread."""
+        """Run one call in this thread and reply. `span` is this thread's span, if it has one."""
         running.client = call.client
         running.number = call.number
         if running.children:
@@ -111,12 +108,12 @@ class CallRunner:
         try:
             method = instance.methods.get(call.method) or instance.method(call.method)
             running.name = label = method.label
-            if stretch is None:
+            if span is None:
                 began = _now()
             else:
-                if stretch.name != label:
-                    stretch.begin(label, call.client, call.number, _now())
-                stretch.count += 1
+                if span.name != label:
+                    span.begin(label, call.client, call.number, _now())
+                span.count += 1
             args, kwargs = self.values.load_arguments(call.arguments, method.writable)
             if method.retry_types:
                 value = self._retrying(running, method, call, args, kwargs)
@@ -125,9 +122,9 @@ class CallRunner:
             if running.cancelled == call.number:
                 self.refuse_value(running, label)
             if call.returns == 1:
-                found = self.values.make_outcome(value, call.client, call.number)
-                is_special = found[0] != _PICKLE and found[0] != _BLOB
-                self.reply(call.client, call.number, found, is_special)
+                result = self.values.make_outcome(value, call.client, call.number)
+                is_special = result[0] != _PICKLE and result[0] != _BLOB
+                self.reply(call.client, call.number, result, is_special)
             elif call.returns == STREAMING:
                 count = self.workplace.streams.run(value, call.client, call.number, method.backlog)
                 if running.exits is not None:
@@ -138,26 +135,26 @@ class CallRunner:
                 self.reply_parts(call, value, label)
         except BaseException as error:
             self.failed(instance, call, running, label, error)
-            if stretch is None:
+            if span is None:
                 self.ran_badly(call, label, began, error)
             elif label:
-                stretch.close(_now(), failed=not isinstance(error, SystemExit))
+                span.close(_now(), failed=not isinstance(error, SystemExit))
         else:
-            if stretch is None:
+            if span is None:
                 self.ran(CALL, label, call.client, call.number, began, _now())
 
     def refuse_value(self, running: Execution, label: str) -> NoReturn:
-        """A call that was cancelled, or was to end its actor, has returned nevertheless."""
+        """Raise for a call that returned although it was cancelled or had exited its actor."""
         if running.exits is not None:
             raise running.exits
-        self.workplace.runtime.hooks.on_unreplayable()  # It would have that value if it ran again.
+        self.workplace.runtime.hooks.on_unreplayable()  # A replay would return the value.
         raise task_cancelled(f"call {label} was cancelled", running.client, running.number)
 
-    def ran_badly(self, call: ActorCall, label: str, began: float, error: BaseException) -> None:
-        """Note a call that has raised; to end its actor is no failure."""
-        if label:  # Or there is no such method.
+    def ran_badly(self, call: ActorCall, label: str, started: float, error: BaseException) -> None:
+        """Record the event of a call that raised. An exit does not count as a failure."""
+        if label:  # Otherwise the method does not exist.
             failed = not isinstance(error, SystemExit)
-            self.ran(CALL, label, call.client, call.number, began, _now(), failed=failed)
+            self.ran(CALL, label, call.client, call.number, started, _now(), failed=failed)
 
     @calls_user_code
     def _retrying(
@@ -168,7 +165,7 @@ class CallRunner:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
-        """Call again where it raises one of retry_exceptions; the last error stands."""
+        """Retry while the method raises one of retry_exceptions; the last error propagates."""
         attempts = method.retries
         while True:
             try:
@@ -182,12 +179,12 @@ class CallRunner:
     # -- replies -----------------------------------------------------------------------------------
 
     def reply_count(self, call: ActorCall, count: int) -> None:
-        """A generator has ended: its outcome is how many items it had."""
-        found = self.values.make_outcome(count, call.client, call.number)
-        self.reply(call.client, call.number, found, False)
+        """Reply with the number of items of a finished generator."""
+        result = self.values.make_outcome(count, call.client, call.number)
+        self.reply(call.client, call.number, result, False)
 
     def reply_parts(self, call: ActorCall, value: Any, label: str) -> None:
-        """The outcome of a call of none or several returns."""
+        """Reply to a call with zero or several returns."""
         client, number, reply = call.client, call.number, self.reply
         if call.returns == 0:
             reply(client, number, self.values.make_outcome(None, client, number), False)
@@ -205,26 +202,26 @@ class CallRunner:
     def reply_yielded(
         self, call: ActorCall, yielded: list[Any], error: Exception, label: str
     ) -> None:
-        """A generator has failed: what it had yielded is there, the error stands for the rest."""
+        """Reply with the values that a failed generator has yielded, and its error for the rest."""
         self._reply_values(call, yielded, label)
-        found = self.values.make_error(error, label)
+        result = self.values.make_error(error, label)
         for index in range(len(yielded), call.returns):
-            self.reply(call.client, return_number(call.number, index), found, True)
+            self.reply(call.client, return_number(call.number, index), result, True)
 
     def _reply_values(self, call: ActorCall, values: list[Any], label: str) -> None:
         client = call.client
         for index, part in enumerate(values):
             number = return_number(call.number, index)
             try:
-                found = self.values.make_outcome(part, client, number)
+                result = self.values.make_outcome(part, client, number)
             except BaseException as error:
-                found = self.values.make_error(error, label)
-            self.reply(client, number, found, True)
+                result = self.values.make_error(error, label)
+            self.reply(client, number, result, True)
 
-    def reply_all(self, call: ActorCall, found: bytes) -> None:
-        """One outcome for all returns of a call."""
+    def reply_all(self, call: ActorCall, result: bytes) -> None:
+        """Reply with the same outcome for all returns of a call."""
         for index in range(max(1, call.returns)):
-            self.reply(call.client, return_number(call.number, index), found, True)
+            self.reply(call.client, return_number(call.number, index), result, True)
 
     def failed(
         self,
@@ -234,53 +231,52 @@ class CallRunner:
         label: str,
         error: BaseException,
     ) -> None:
-        """User code has raised: tell the caller, or end the actor."""
+        """Send an exception from user code to the caller, or end the actor."""
         label = label or f"{instance.class_name}.{name_of(call.method)}"
         if running.exits is not None:
-            # The method may have raised another one for it. Its traceback holds the instance.
+            # The method may have replaced it. Clear it, because its traceback holds the instance.
             error, running.exits = running.exits, None
         if not isinstance(error, Exception) and self.workplace.passes_on(error):
             reason = f"{type(error).__name__} ended it in the program that serves its actor"
-            text = f"{label} was cut off half way: {reason}"
-            cut_off = errors.ActorUnavailableError(
+            text = f"{label} was interrupted: {reason}"
+            unavailable = errors.ActorUnavailableError(
                 text, actor_id=instance.actor.hex(), reason=reason
             )
-            self.reply_all(call, self.values.make_error(cut_off, label))
+            self.reply_all(call, self.values.make_error(unavailable, label))
         elif isinstance(error, SystemExit):
             self._exits(instance, label, error)
         elif running.is_cancelled and _is_of_cancel(error):
-            found = self.cancelled_outcome(call.client, call.number, label, had_begun=True)
-            self.reply_all(call, found)
+            result = self.cancelled_outcome(call.client, call.number, label, had_begun=True)
+            self.reply_all(call, result)
         else:
             self.reply_all(call, self.values.make_error(error, label))
 
-    # -- cancelled before they begin -------------------------------------------------------------
+    # -- Cancellation ----------------------------------------------------------------------------
 
     def cancelled_outcome(
         self, client: bytes, number: int, label: str, *, had_begun: bool = False
     ) -> bytes:
-        """Return what the caller of a cancelled call gets."""
-        what = f"call {label} was cancelled"
-        error = task_cancelled(what, client, number, had_begun=had_begun)
+        message = f"call {label} was cancelled"
+        error = task_cancelled(message, client, number, had_begun=had_begun)
         return self.values.make_error(error, label)
 
     def reply_cancelled(self, call: ActorCall) -> None:
-        """Tell the caller of a call that never begins."""
-        found = self.cancelled_outcome(call.client, call.number, name_of(call.method))
-        self.reply_all(call, found)
+        """Reply to a call that was cancelled before it started."""
+        result = self.cancelled_outcome(call.client, call.number, name_of(call.method))
+        self.reply_all(call, result)
 
     def was_cancelled(self, call: ActorCall) -> bool:
-        """Whether a call that is about to begin was cancelled; its caller is told."""
-        told = self.cancelled.pop((call.client, call.number), None)
-        if told is None:
+        """Return whether a call that is about to start was cancelled, and notify its caller."""
+        was_notified = self.cancelled.pop((call.client, call.number), None)
+        if was_notified is None:
             return False
-        if not told:
+        if not was_notified:
             self.reply_cancelled(call)
         return True
 
 
 class _Entered:
-    """The calling thread runs an execution: in the main thread by the global, else by context."""
+    """Sets the current execution: a global in the main thread, a ContextVar in others."""
 
     __slots__ = ("_is_main", "_running", "_was")
 

@@ -1,8 +1,7 @@
-"""Event loops of one async actor with concurrency groups: one for each group that is called.
+"""Gives each concurrency group of an async actor its own event loop and thread.
 
-What    Each group has a loop in a thread of its own, so that a method that blocks holds up no
-        other group. The main thread runs none of them: it takes the calls.
-Never   starts calls of one group out of order.
+A method that blocks therefore delays no other group. The main thread only dequeues the calls. The
+calls of one group start in order.
 """
 
 from __future__ import annotations
@@ -17,15 +16,15 @@ from .event_loop import EventLoop
 from .instance import Instance
 
 _CLOSE_S = 1.0
-"""How long an actor's end waits for methods that block, all loops together."""
+"""The total time that an ending actor waits for methods that block its loops."""
 
 
 class GroupLoops:
-    """The loops of one actor.
+    """The event loops of one actor. Each starts on its group's first call.
 
     Args:
-        make: a loop, whose thread has not started.
-        failed: told of a call that names no method or group: the actor, the call, and why.
+        make: creates a loop whose thread has not started.
+        failed: called with the actor, the call and the error if a method or group does not exist.
     """
 
     def __init__(
@@ -42,12 +41,11 @@ class GroupLoops:
         if loop is None:
             loop = self._make()
             loop.start_thread()
-            self._loops = {**self._loops, group: loop}  # Others may be reading.
+            self._loops = {**self._loops, group: loop}  # Other threads may be iterating.
         return loop
 
     @property
     def default(self) -> EventLoop:
-        """The loop of the default group."""
         return self._loop_of("")
 
     def run_inside(self, function: Callable[[], None]) -> None:
@@ -55,7 +53,6 @@ class GroupLoops:
         self.default.run_inside(function)
 
     def submit(self, instance: Instance, call: ActorCall) -> None:
-        """Take a call; it begins when its group has room."""
         try:
             group = instance.method(call.method).group
         except BaseException as error:
@@ -64,33 +61,31 @@ class GroupLoops:
         self._loop_of(group).submit(instance, call)
 
     def loops(self) -> list[EventLoop]:
-        """Return the loops that have begun (any thread)."""
+        """Return the loops that have started (any thread)."""
         return list(self._loops.values())
 
     # -- from other threads ------------------------------------------------------------------------
 
     def cancel(self, client: bytes, number: int) -> Execution | None:
-        """Cancel a call that runs: CancelledError where it awaits."""
-        found = (loop.cancel(client, number) for loop in self.loops())
-        return next(filter(None, found), None)
+        """Raise CancelledError in a running call, and return its execution."""
+        executions = (loop.cancel(client, number) for loop in self.loops())
+        return next(filter(None, executions), None)
 
     def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
-        """Return a call that has been taken and has not begun."""
-        found = (loop.find_waiting(client, number) for loop in self.loops())
-        return next(filter(None, found), None)
+        calls = (loop.find_waiting(client, number) for loop in self.loops())
+        return next(filter(None, calls), None)
 
     def waiting(self) -> list[ActorCall]:
-        """Return the calls that have been taken and have not begun."""
         return [call for loop in self.loops() for call in loop.waiting()]
 
     def abandon(self, instance: Instance) -> None:
-        """The actor was killed: cancel what runs, forget what waits."""
+        """Cancel a killed actor's running calls and drop its waiting ones."""
         for loop in self.loops():
             loop.abandon(instance)
             loop.stop()
 
     def close(self) -> None:
-        """The actor ends: what is left is cancelled, and runs its finally clauses."""
+        """Cancel the remaining calls, and wait briefly for their finally clauses."""
         until = time.monotonic() + _CLOSE_S
         for loop in self.loops():
             loop.stop()

@@ -1,12 +1,10 @@
-"""The event loop of a worker's async actors.
+"""The event loop that runs the methods of async actors.
 
-What    In a worker of its own, an async actor's loop runs in the main thread and reads the
-        worker's messages itself: one wake takes all that has arrived and sends all that is done.
-        In a shared worker one thread runs the loop of all async actors; one with concurrency
-        groups has loops of its own (concurrency_groups.py). In a program that serves objects they
-        run on the loop that it has.
-Never   blocks while a coroutine could run (methods that are not async run on it, too, as in Ray),
-        or leaves a message unread: it sleeps only after a read has found nothing.
+In a dedicated worker the loop runs in the main thread and reads the transport itself, so one
+iteration takes all that has arrived and sends all that has finished. It sleeps only after a read
+has found nothing. In a shared worker, one thread runs the loop of all async actors. An actor with
+concurrency groups has its own loops (concurrency_groups.py), and an embedding program supplies its
+loop. As in Ray, an async actor's synchronous methods run on the loop too.
 """
 
 from __future__ import annotations
@@ -36,39 +34,39 @@ from .instance import Group, Instance, Method
 
 _ROOM_S = 0.01
 _IDLE_S = 0.05
-"""Between two looks at the arguments that are kept for the next call."""
+"""The interval between evictions of pinned arguments."""
 _READ_MAX = 256
-"""Messages read at a time before coroutines get their turn."""
+"""The most messages that are read before coroutines get to run."""
 
 
 class EventLoop:
     """One asyncio loop and the calls that run on it.
 
     Args:
-        runner: of the calls.
-        call_ended: told of each that was taken and has ended.
-        ended_by: told what has left the loop itself: SystemExit of a task that user code started.
-        given: the loop that runs in the calling thread; None: make one.
+        call_ended: called after each submitted call has finished.
+        on_loop_exit: called with an exception that escapes the loop, such as the SystemExit of a
+            user's asyncio task.
+        external: a loop that is running in the calling thread; by default a new one is created.
     """
 
     def __init__(
         self,
-        runner: CallRunner,
+        executor: CallRunner,
         call_ended: Callable[[Instance], None],
-        ended_by: Callable[[BaseException], None],
-        given: asyncio.AbstractEventLoop | None = None,
+        on_loop_exit: Callable[[BaseException], None],
+        external: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        self._runner = runner
-        self._workplace = runner.workplace
+        self._runner = executor
+        self._workplace = executor.workplace
         self._call_ended = call_ended
-        self._ended_by = ended_by
-        self.loop = given or asyncio.new_event_loop()
+        self._ended_by = on_loop_exit
+        self.loop = external or asyncio.new_event_loop()
         self.in_main_thread = False
-        self._thread = threading.current_thread() if given is not None else None
-        """Of the loop, where another one may take the calls."""
-        self.is_given = given is not None
-        self.begins = runner.begins
-        """Notes that a call begins."""
+        self._thread = threading.current_thread() if external is not None else None
+        """The loop's thread, if a different thread may submit calls."""
+        self.is_given = external is not None
+        self.begins = executor.begins
+        """Records that a call starts."""
         self._arrived: deque[tuple[Instance, ActorCall]] = deque()
         self._lock = threading.Lock()
         self._kicked = False
@@ -76,7 +74,7 @@ class EventLoop:
         self._will_look = False
         self._postponed = False
         self._stalled: list[tuple[Instance, Group]] = []
-        """Groups whose next call was not begun because of callers who do not read."""
+        """Groups whose next call is delayed by backpressure from callers."""
         self._running: dict[tuple[bytes, int], tuple[asyncio.Task[None], Execution]] = {}
         self._waiting: dict[tuple[bytes, int], ActorCall] = {}
         self._hooks: set[concurrent.futures.Future[None]] = set()
@@ -86,10 +84,10 @@ class EventLoop:
 
     @calls_user_code
     def serve(self, perform: Callable[[Any], None]) -> None:
-        """Be the worker's main loop until the worker ends.
+        """Run as the worker's main loop until the worker exits.
 
         Args:
-            perform: runs an item of the queue.
+            perform: runs an item of the work queue.
         """
         runtime = self._workplace.runtime
         self._perform = perform
@@ -111,39 +109,39 @@ class EventLoop:
             self.in_main_thread = False
 
     def _is_mine(self) -> bool:
-        """Whether the caller is on this loop: what it has to send leaves with the others' soon."""
+        """Return whether the caller is on this loop, and if so schedule a batched flush."""
         if threading.get_ident() != self._workplace.main_thread:
             return False
         self.flush_soon()
         return True
 
     def kick(self) -> None:
-        """Look for messages soon (any thread): somebody else has read, and may have left some."""
+        """Schedule a read (any thread), because another reader may have left messages behind."""
         if not self._kicked:
             self._kicked = True
             try:
                 self.loop.call_soon_threadsafe(self._pump)
             except RuntimeError:
-                return  # The loop is closed: the worker ends.
+                return  # The loop is closed, so the worker is exiting.
 
     def _pump(self) -> None:
-        """Read what has arrived, and begin it."""
+        """Read the messages that have arrived, and start their work."""
         self._kicked = False
-        workplace = self._workplace
-        if not workplace.runtime.receiver.read_pending(_READ_MAX):
+        context = self._workplace
+        if not context.runtime.receiver.read_pending(_READ_MAX):
             self.kick()
-        items = workplace.queue.items
-        while items and workplace.exiting is None and not workplace.is_full:
+        items = context.queue.items
+        while items and context.exiting is None and not context.is_full:
             self._perform(items.popleft())
-        if items and workplace.is_full:
+        if items and context.is_full:
             self._postpone()
-        if workplace.exiting is not None:
+        if context.exiting is not None:
             self.loop.stop()
-        elif workplace.outbound.unsent or workplace.runtime.session.outbox:
+        elif context.outbound.unsent or context.runtime.session.outbox:
             self.flush_soon()
 
     def _postpone(self) -> None:
-        """Callers do not read what they are sent: look in a moment whether more may begin."""
+        """Schedule a check of whether the backpressure from callers has ended."""
         if not self._postponed:
             self._postponed = True
             self.loop.call_later(_ROOM_S, self._look_again)
@@ -159,7 +157,6 @@ class EventLoop:
     # -- in a thread of its own --------------------------------------------------------------------
 
     def start_thread(self) -> None:
-        """Run the loop of a shared worker's async actors."""
         self._thread = threading.Thread(target=self._run_thread, name="zray-loop", daemon=True)
         start_thread(self._thread)
 
@@ -177,22 +174,23 @@ class EventLoop:
         self.loop.close()
 
     def stop(self) -> None:
-        """End the loop of a thread of ours when what runs lets it (any thread)."""
+        """Stop a loop that has its own thread, after its current callback (any thread)."""
         try:
             self.loop.call_soon_threadsafe(self.loop.stop)
         except RuntimeError:
-            return  # It is closed.
+            return  # It is already closed.
 
     def join(self, timeout_s: float) -> None:
-        """Wait until a loop that was stopped is closed, unless it is that of the calling thread."""
+        """Wait until a stopped loop is closed, unless it runs in the calling thread."""
         if self._thread not in (None, threading.current_thread()):
             self._thread.join(timeout_s)
 
     @calls_user_code
     def run_inside(self, function: Callable[[], None]) -> None:
-        """Run a function on the loop and wait for it; raises what it raises.
+        """Run a function on the loop, wait for it, and propagate its exception.
 
-        Only on a loop of ours: that of a program may itself be waiting for this thread.
+        With an external loop the function runs directly, because that loop may be waiting for this
+        thread.
         """
         if self.is_given or self._thread in (None, threading.current_thread()):
             function()
@@ -220,9 +218,7 @@ class EventLoop:
         """Start an async __init__ or __ray_shutdown__ (any thread).
 
         Args:
-            hook: the coroutine.
-            execution: its context.
-            ended: called on the loop, with the exception of the hook or None.
+            ended: called on the loop, with the hook's exception or None.
         """
 
         @calls_user_code
@@ -235,7 +231,7 @@ class EventLoop:
                 raised = error
             ended(raised)
             if self.in_main_thread:
-                self.kick()  # Calls that came before are in the queue.
+                self.kick()  # Earlier calls are in the queue.
             else:
                 self._workplace.wake_main()
 
@@ -255,7 +251,7 @@ class EventLoop:
     # -- calls -----------------------------------------------------------------------------------
 
     def submit(self, instance: Instance, call: ActorCall) -> None:
-        """Take a call; it begins when its group has room."""
+        """Accept a call, which starts as soon as its group is below its limit."""
         if self._thread is None or threading.current_thread() is self._thread:
             self._admit(instance, call)
             return
@@ -266,9 +262,9 @@ class EventLoop:
             self.loop.call_soon_threadsafe(self._take)
 
     def runs_at_once(self, instance: Instance, call: ActorCall) -> bool:
-        """Run a call in the main thread that has nothing to wait for; False: submit it.
+        """Run a synchronous call directly in the main thread; return False if it needs submit().
 
-        Nothing else of its actor runs before it has ended, so nobody need count it.
+        No other call of the actor can run meanwhile, so it need not be counted.
         """
         method = instance.methods.get(call.method)
         if method is None or method.asynchronous or call.returns == STREAMING:
@@ -278,13 +274,13 @@ class EventLoop:
         group = instance.groups[method.group]
         if group.running >= group.limit or group.waiting or instance.ended:
             return False
-        runner, running = self._runner, instance.running
-        runner.begins(instance, call)
-        was, current_task.main = current_task.main, running
+        executor, running = self._runner, instance.running
+        executor.begins(instance, call)
+        previous, current_task.main = current_task.main, running
         try:
-            runner.execute(instance, call, running)
+            executor.execute(instance, call, running)
         finally:
-            current_task.main = was
+            current_task.main = previous
         if self._workplace.exiting is not None:
             self.loop.stop()
         elif not self._flushing:
@@ -298,13 +294,13 @@ class EventLoop:
             self._admit(*self._arrived.popleft())
 
     def _admit(self, instance: Instance, call: ActorCall) -> None:
-        runner = self._runner
+        executor = self._runner
         if instance.ended:
             return
         try:
             method = instance.methods.get(call.method) or instance.method(call.method)
         except BaseException as error:
-            runner.failed(instance, call, instance.running, "", error)
+            executor.failed(instance, call, instance.running, "", error)
             self._ended(instance, None)
             return
         group = instance.groups[method.group]
@@ -319,7 +315,7 @@ class EventLoop:
         self.begins(instance, call)
         execution = Execution(call.client, call.number, method.label, instance.place)
         if not method.asynchronous and call.returns != STREAMING:
-            # Nothing to wait for: a Task would cost more than most such methods.
+            # A synchronous method needs no asyncio Task, which would often cost more.
             with self._runner.entered(execution):
                 self._runner.execute(instance, call, execution)
             self._ended(instance, group)
@@ -336,61 +332,61 @@ class EventLoop:
         execution: Execution,
     ) -> None:
         current_task.local.set(execution)
-        runner = self._runner
-        began = time.monotonic()
+        executor = self._runner
+        started = time.monotonic()
         try:
             await self._answer(method, call, execution)
         except BaseException as error:
-            # A CancelledError of ours ends here too: the caller is told, the loop goes on.
+            # This includes a CancelledError: the caller gets it and the loop continues.
             if not instance.ended:
-                runner.failed(instance, call, execution, method.label, error)
-                runner.ran_badly(call, method.label, began, error)
+                executor.failed(instance, call, execution, method.label, error)
+                executor.ran_badly(call, method.label, started, error)
         else:
             ended = time.monotonic()
-            runner.ran(CALL, method.label, call.client, call.number, began, ended)
+            executor.ran(CALL, method.label, call.client, call.number, started, ended)
         finally:
             self._running.pop((call.client, call.number), None)
             self._ended(instance, group)
 
     @calls_user_code
     async def _answer(self, method: Method, call: ActorCall, execution: Execution) -> None:
-        runner, workplace = self._runner, self._workplace
+        executor, context = self._runner, self._workplace
         attempts = method.retries
         while True:
-            args, kwargs = runner.values.load_arguments(call.arguments, method.writable)
+            args, kwargs = executor.values.load_arguments(call.arguments, method.writable)
             try:
                 value = method.function(*args, **kwargs)
                 if call.returns == STREAMING:
-                    count = await workplace.streams.run_async(
+                    count = await context.streams.run_async(
                         value, call.client, call.number, method.backlog
                     )
-                    runner.reply_count(call, count)
+                    executor.reply_count(call, count)
                     return
                 if inspect.isawaitable(value):
                     value = await value
                 if execution.is_cancelled:
-                    runner.refuse_value(execution, method.label)
+                    executor.refuse_value(execution, method.label)
                 break
             except method.retry_types:
                 if attempts == 0 or execution.is_cancelled:
                     raise
             attempts -= 1 if attempts > 0 else 0
         if call.returns == 1:
-            found = runner.values.make_outcome(value, call.client, call.number)
-            is_special = found[0] != PICKLE and found[0] != BLOB
-            workplace.outbound.reply(call.client, call.number, found, is_special)
+            result = executor.values.make_outcome(value, call.client, call.number)
+            is_special = result[0] != PICKLE and result[0] != BLOB
+            context.outbound.reply(call.client, call.number, result, is_special)
             return
         if call.returns > 1 and hasattr(value, "__anext__"):
             yielded: list[Any] = []
-            what = f"method {method.label}"
+            label = f"method {method.label}"
             try:
-                value = await parts_of_async(value, call.returns, what, yielded=yielded)
+                value = await parts_of_async(value, call.returns, label, yielded=yielded)
             except Exception as error:
                 if not yielded:
                     raise
-                runner.reply_yielded(call, yielded, error, method.label)
+                executor.reply_yielded(call, yielded, error, method.label)
                 return
-        runner.reply_parts(call, value, method.label)
+        executor.reply_parts(call, value, method.label)
 
     def _ended(self, instance: Instance, group: Group | None) -> None:
         if group is not None:
@@ -410,14 +406,14 @@ class EventLoop:
                 return
             call = group.waiting.popleft()
             self._waiting.pop((call.client, call.number), None)
-            runner = self._runner
-            if instance.ended or (runner.cancelled and runner.was_cancelled(call)):
+            executor = self._runner
+            if instance.ended or (executor.cancelled and executor.was_cancelled(call)):
                 self._call_ended(instance)
                 continue
             self._begin(instance, group, instance.method(call.method), call)
 
     def flush_soon(self) -> None:
-        """Send what is done when the coroutines that can run have run."""
+        """Schedule a flush for after the coroutines that are ready have run."""
         if not self._flushing:
             self._flushing = True
             self.loop.call_soon(self._flush)
@@ -433,36 +429,35 @@ class EventLoop:
         self._workplace.runtime.sender.flush()
 
     def _look_through(self) -> None:
-        """Calls may have ended: what none has used twice in a row is let go."""
+        """Flush, which also evicts the pinned arguments that have not been used."""
         self._will_look = False
         self.flush_soon()
 
     # -- cancelling and ending (any thread) --------------------------------------------------------
 
     def cancel(self, client: bytes, number: int) -> Execution | None:
-        """Cancel a call that runs: CancelledError where it awaits."""
-        found = self._running.get((client, number))
-        if found is None:
+        """Raise CancelledError in a running call, and return its execution."""
+        entry = self._running.get((client, number))
+        if entry is None:
             return None
-        task, execution = found
+        task, execution = entry
         execution.cancel(number)
         self.loop.call_soon_threadsafe(task.cancel)
         return execution
 
     def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
-        """Return a call that has been taken and has not begun."""
         return self._waiting.get((client, number))
 
     def runs(self) -> list[tuple[asyncio.Task[None], Execution]]:
-        """Return the calls that have begun and not ended (any thread)."""
+        """Return the running calls (any thread)."""
         return list(self._running.values())
 
     def waiting(self) -> list[ActorCall]:
-        """Return the calls that wait for room in their group (any thread)."""
+        """Return the submitted calls that have not started (any thread)."""
         return [*(call for _instance, call in list(self._arrived)), *list(self._waiting.values())]
 
     def abandon(self, instance: Instance) -> None:
-        """The actor was killed: cancel what runs, forget what waits."""
+        """Cancel a killed actor's running calls and drop its waiting ones."""
         for group in instance.groups.values():
             group.waiting.clear()
         for task, execution in list(self._running.values()):
@@ -472,10 +467,10 @@ class EventLoop:
     @calls_user_code
     def _cancel_tasks(self) -> None:
         """Cancel the remaining tasks, so that their finally clauses run."""
-        left = asyncio.all_tasks(self.loop)
-        for task in left:
+        remaining = asyncio.all_tasks(self.loop)
+        for task in remaining:
             task.cancel()
-        if left:
-            self.loop.run_until_complete(asyncio.wait(left, timeout=1.0))
+        if remaining:
+            self.loop.run_until_complete(asyncio.wait(remaining, timeout=1.0))
         self.loop.run_until_complete(self.loop.shutdown_asyncgens())
         self._workplace.runtime.sender.flush()

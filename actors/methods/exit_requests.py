@@ -1,8 +1,7 @@
-"""sys.exit() in the methods of actors: it ends them although code in between catches it.
+"""Makes sys.exit() in an actor's method end the actor, even if the exception is caught.
 
-What    watch() has sys.exit() note whose method called it. Only where the method itself does: a
-        library that a method calls may exit, as argparse does, and the method go on.
-Never   ends anything: the runner of the call does, when the method has ended.
+This applies only if the method itself calls it. A library such as argparse may call sys.exit() too,
+and the method may then continue. The call executor ends the actor after the method returns.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ def _noted(status: Any = None, /) -> NoReturn:
     running = current_task.current()
     if running is not None and running.place.actor_id and status in (None, 0):
         caller = sys._getframe(1)
-        own = caller.f_locals.get((*caller.f_code.co_varnames, "")[0])
-        if type(own).__name__ == running.place.class_name:
+        first_argument = caller.f_locals.get((*caller.f_code.co_varnames, "")[0])
+        if type(first_argument).__name__ == running.place.class_name:
             raise running.must_exit(SystemExit(status))
     _exit(status)
 
 
 def watch() -> None:
-    """Begin with the first actor of this worker."""
+    """Replace sys.exit(). This is called when an actor starts in this worker."""
     sys.exit = _noted

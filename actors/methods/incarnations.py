@@ -1,12 +1,11 @@
-"""Which life of an actor a call is meant for, and what comes before that life or after it.
+"""Matches each call to the incarnation of the actor that it is meant for.
 
-What    Lives has the actors that live in this worker, by id. A call says which incarnation it is
-        meant for: of() gives the actor in that life; a call for a life that has not begun waits,
-        one for a life that is over is dropped: its caller hears of that from the node.
-Never   runs anything. Who serves actors by several threads holds a lock round of() and begin().
+A call for an incarnation that has not started is held. One for a dead incarnation is dropped, and
+its caller learns that from the node.
 
-A kill comes by the lifeline, calls by the mailbox of their caller, a start by that of the node: the
-three may overtake one another, in a worker that several actors share.
+In a shared worker, kills, calls and starts may overtake one another, because they come over the
+control channel, from the caller and from the node. If several threads serve actors, they must hold
+a lock around lookup() and register().
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ _REMEMBERED_MAX = 10_000
 
 
 class Living(Protocol):
-    """An actor in one of its lives."""
+    """One incarnation of an actor."""
 
     actor: bytes
     incarnation: int
@@ -30,18 +29,18 @@ A = TypeVar("A", bound=Living)
 
 
 class Lives(Generic[A]):
-    """The actors of one worker."""
+    """The current, future and dead incarnations of one worker's actors."""
 
     def __init__(self) -> None:
         self.here: dict[bytes, A] = {}
         self._early: dict[bytes, list[ActorCall]] = {}
         self._over: OrderedDict[bytes, tuple[int, bytes]] = OrderedDict()
-        """Lives that have ended here, and why."""
+        """The last dead incarnation of each actor, and its cause of death."""
         self._killed: OrderedDict[tuple[bytes, int], None] = OrderedDict()
-        """Lives that were killed: one that starts only now, or is about to, must not be."""
+        """The killed incarnations. One whose start arrives later must not run."""
 
     def of(self, call: ActorCall) -> A | None:
-        """Return the actor in the life that a call is meant for; None: it is not to run now."""
+        """Return the incarnation that a call is for, or None if the call is held or dropped."""
         instance = self.here.get(call.actor)
         if instance is not None:
             if instance.incarnation == call.incarnation:
@@ -54,20 +53,20 @@ class Lives(Generic[A]):
         return None
 
     def may_begin(self, start: ActorStart) -> bool:
-        """Whether a life is to begin: it was not killed before."""
+        """Return whether an incarnation may start, which it may not if it was already killed."""
         if (start.actor, start.incarnation) not in self._killed:
             return True
         self._take_early(start.actor, start.incarnation)
         return False
 
     def begin(self, instance: A) -> list[ActorCall] | None:
-        """A life has begun: returns the calls that have come before; None: it is to end at once."""
-        life = (instance.actor, instance.incarnation)
-        # Before the look: a thread that kills looks here afterwards.
+        """Register a started incarnation and return its early calls, or None if it was killed."""
+        incarnation_id = (instance.actor, instance.incarnation)
+        # Register before checking for a kill. The killing thread does the reverse.
         self.here[instance.actor] = instance
         self._over.pop(instance.actor, None)
-        calls = self._take_early(*life)
-        if life in self._killed:
+        calls = self._take_early(*incarnation_id)
+        if incarnation_id in self._killed:
             del self.here[instance.actor]
             return None
         return calls
@@ -80,7 +79,7 @@ class Lives(Generic[A]):
         return [call for call in calls if call.incarnation == incarnation]
 
     def meant_by(self, end: ActorEnd) -> A | None:
-        """Return the actor whose life is to end; None: it is over, or never begins now."""
+        """Record any kill, and return the incarnation to end, or None if it is not running."""
         if end.killed:
             self._killed[(end.actor, end.incarnation)] = None
             if len(self._killed) > _REMEMBERED_MAX:
@@ -91,10 +90,10 @@ class Lives(Generic[A]):
         )
 
     def over(self, instance: A, cause: bytes, *, stays: bool = False) -> None:
-        """A life has ended, for a reason.
+        """Record the death of an incarnation.
 
         Args:
-            stays: its worker ends with it: whoever looks still finds it.
+            stays: keep it in `current`, because its worker exits with it.
         """
         if not stays and self.here.get(instance.actor) is instance:
             del self.here[instance.actor]
@@ -103,10 +102,10 @@ class Lives(Generic[A]):
             self._over.popitem(last=False)
 
     def cause(self, actor: bytes) -> bytes:
-        """Return why an actor has ended here, or b""."""
+        """Return the cause of an actor's death here, or b""."""
         _incarnation, cause = self._over.get(actor, (-1, b""))
         return cause
 
     def waiting(self) -> list[ActorCall]:
-        """Return the calls for lives that have not begun (any thread)."""
+        """Return the calls for incarnations that have not started (any thread)."""
         return [call for calls in list(self._early.values()) for call in list(calls)]

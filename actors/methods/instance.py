@@ -1,8 +1,6 @@
-"""An actor in this worker: its instance, its methods as they are called, its groups.
+"""One actor in a worker: its instance, its resolved methods and its concurrency groups.
 
-What    Data and lookups. A method's wire name is resolved once: what it is, the group it runs in,
-        its back-pressure, its retries.
-Never   runs a method.
+A method's wire name is resolved once, to its function, group, generator backlog and retries.
 """
 
 from __future__ import annotations
@@ -25,37 +23,37 @@ from zray.remote_function import with_dynamic_returns, with_one_value
 from ..work_queue import ActorCall, ActorStart, group_of
 
 _PRINTED_NAME_LEN_MAX = 100
-"""It stands before each line that the actor prints."""
+"""The longest name that prefixes the actor's output lines."""
 
 _METHOD_OPTIONS = "__zray_method_options__"
 TERMINATE = "__ray_terminate__"
 METHODS_KEPT_MAX = 1024
-"""With their options: a caller may give each call another name."""
+"""The size of the method cache. It is bounded because each call may have its own name."""
 _LATE_MIN = 64
-"""So many numbers are kept before somebody looks which may go."""
+"""The number of late calls that are remembered before old ones are pruned."""
 
 
 class Executor(Protocol):
-    """Runs the calls of actors whose methods may run at the same time."""
+    """Runs the calls of actors whose methods may run concurrently."""
 
     def submit(self, instance: Instance, call: ActorCall) -> None:
-        """Take a call; it begins when its group has room."""
+        """Accept a call, which starts as soon as its group is below its limit."""
 
     def cancel(self, client: bytes, number: int) -> Execution | None:
-        """Cancel a call that runs as far as that goes; returns its execution (any thread)."""
+        """Cancel a running call as far as possible, and return its execution (any thread)."""
 
     def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
-        """Return a call that has been taken and has not begun (any thread)."""
+        """Return a submitted call that has not started, or None (any thread)."""
 
     def waiting(self) -> list[ActorCall]:
-        """Return the calls that have been taken and have not begun (any thread)."""
+        """Return all submitted calls that have not started (any thread)."""
 
     def abandon(self, instance: Instance) -> None:
-        """The actor was killed: begin nothing of it any more."""
+        """Start no more calls of an actor that was killed."""
 
 
 class Method:
-    """One method as it is called by one wire name."""
+    """A method with the options of one wire name."""
 
     __slots__ = (
         *("asynchronous", "backlog", "function", "group", "label", "retries", "retry_types"),
@@ -76,17 +74,17 @@ class Method:
         self.group = group
         self.backlog = backlog
         self.retries = retries
-        """How often an exception in retry_types is answered by another try; -1: always."""
+        """The number of retries after an exception in retry_types; -1 means unlimited."""
         self.retry_types = retry_types
         self.asynchronous = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(
             function
         )
         self.writable = False
-        """Whether arrays among the arguments are copied at once."""
+        """Whether array arguments are copied eagerly."""
 
 
 class Group:
-    """Calls of one actor that run at the same time, up to a limit."""
+    """A concurrency group: calls of one actor that may run concurrently, up to a limit."""
 
     __slots__ = ("limit", "running", "waiting")
 
@@ -97,7 +95,7 @@ class Group:
 
 
 class LateCalls:
-    """Numbers of one caller's calls that came late, as long as they may come again."""
+    """Deduplicates one caller's calls that arrived out of order."""
 
     __slots__ = ("_kept_max", "_taken")
 
@@ -106,7 +104,7 @@ class LateCalls:
         self._kept_max = _LATE_MIN
 
     def take(self, number: int, oldest: int) -> bool:
-        """Whether a call comes for the first time; none below ``oldest`` comes any more."""
+        """Return whether a call is new. No call below `oldest` can arrive any more."""
         if number in self._taken:
             return False
         self._taken.add(number)
@@ -117,7 +115,7 @@ class LateCalls:
 
 
 class Instance:
-    """One actor."""
+    """One incarnation of an actor."""
 
     __slots__ = (
         "actor",
@@ -151,29 +149,29 @@ class Instance:
         self.writable: bool = details.get("writable", False)
         self.value: Any = None
         self.birth: Coroutine[Any, Any, None] | None = None
-        """What an async __init__ has begun: the loop runs it before anything else."""
+        """The coroutine of an async __init__, which the loop runs before any call."""
         self.error: bytes | None = None
-        """The outcome of every call, where __init__ has failed."""
+        """The outcome of every call, if __init__ has failed."""
         self.recovery: Any = None
-        """Its journal (actors/replay/recovery.py), where it has one."""
+        """The actor's Recovery (replay/recovery.py), if it has a journal."""
         self.executor: Executor | None = None
-        """Who runs the methods; None: the thread that takes the calls."""
+        """The executor of its methods, or None if they run in the dequeuing thread."""
         self.methods: dict[str | bytes, Method] = {}
         self.last: dict[bytes, int] = {}
-        """Highest call number taken, by caller: a lower one is a duplicate, but for late ones."""
+        """Each caller's highest accepted call number. Lower ones are duplicates, unless late."""
         self.late: dict[bytes, LateCalls] = {}
-        """Those taken that others had overtaken, by caller."""
+        """Each caller's accepted calls that later ones had overtaken."""
         self.places: dict[bytes, int] = {}
-        """Where it is noted which calls have begun, by caller."""
+        """Each caller's slot in the record of started calls."""
         self.groups = {"": Group(details["concurrency"])}
         for name, limit in details["groups"].items():
             self.groups[name] = Group(limit)
         self.outstanding = 0
-        """Calls that an executor has and that have not ended."""
+        """The number of unfinished calls that its executor has."""
         self.ending = False
         self.ended = False
         self.busy = False
-        """In a shared worker: a thread runs its method, or waits in it."""
+        """In a shared worker: a thread is running one of its methods, or is blocked in one."""
         self.waiting: deque[ActorCall] = deque()
         group = group_of(details.get("where"))
         self.place = Place(details["resources"], details["gpus"], group)
@@ -186,19 +184,19 @@ class Instance:
         self.running = Execution(b"", 0, "", self.place)
 
     def runs_plainly(self, client: bytes) -> bool:
-        """Whether a caller is known, and its calls need no more than to run as they come."""
+        """Return whether a known caller's calls need no executor, journal or error handling."""
         is_plain = self.executor is None and self.recovery is None and self.error is None
         return is_plain and client in self.places
 
     def takes_late(self, call: ActorCall) -> bool:
-        """Whether a call that others have overtaken comes for the first time."""
+        """Return whether an overtaken call arrives for the first time."""
         calls = self.late.get(call.client)
         if calls is None:
             calls = self.late[call.client] = LateCalls()
         return calls.take(call.number, call.oldest or 0)
 
     def names_itself(self) -> None:
-        """Have what it prints begin with its repr(), where its class says what that is."""
+        """Prefix the actor's output with its repr(), if its class defines one."""
         cls: Any = type(self.value)
         if cls.__repr__ is object.__repr__:
             return
@@ -210,21 +208,19 @@ class Instance:
 
     @property
     def class_name(self) -> str:
-        """The name of its class."""
         name: str = self.details["class"]
         return name
 
     @property
     def described(self) -> str:
-        """Its name, class and id, for people; as brokers/actor_manager/death_notices.py says
-        them."""
+        """Its name, class and id for messages, as in brokers/actor_manager/death_notices.py."""
         name = self.details["name"]
-        who = f"actor {name!r} of class {self.class_name}" if name else f"actor {self.class_name}"
-        return f"{who} ({self.actor.hex()})"
+        label = f"actor {name!r} of class {self.class_name}" if name else f"actor {self.class_name}"
+        return f"{label} ({self.actor.hex()})"
 
     @property
     def advice(self) -> str:
-        """What a caller may do when it is dead."""
+        """The advice for callers after the actor has died."""
         if self.details["isolation"] == "service":
             return "zray.get_actor() finds it when a program serves it again"
         return "make a new one"
@@ -232,19 +228,19 @@ class Instance:
     def method(self, wire_name: str | bytes) -> Method:
         """Return the method that a call names.
 
-        Raises AttributeError where there is none, OptionError for an unknown group.
+        Raises AttributeError if there is none, and OptionError for an unknown group.
         """
-        found = self.methods.get(wire_name)
-        if found is None:
-            found = self._resolve(wire_name)
-            found.writable = self.writable
+        method = self.methods.get(wire_name)
+        if method is None:
+            method = self._resolve(wire_name)
+            method.writable = self.writable
             if len(self.methods) >= METHODS_KEPT_MAX:
                 self.methods.clear()
-            self.methods[wire_name] = found
-        return found
+            self.methods[wire_name] = method
+        return method
 
     def _resolve(self, wire_name: str | bytes) -> Method:
-        """A wire name is a name, "name@group", or packed [name, group, options of this call]."""
+        """Resolve "name", "name@group", or a packed [name, group, options of this call]."""
         overrides: dict[str, Any] = {}
         if isinstance(wire_name, bytes):
             name, group, overrides = msgpack.unpackb(wire_name)
@@ -282,7 +278,7 @@ class Instance:
             return lambda: True
         if self.details["isolation"] == "service" and name not in self._served_methods():
             raise errors.SecurityError(
-                f"{name} is not to be called of {self.described}: it lives in a program of its own,"
+                f"{name} cannot be called on {self.described}: it runs in an embedding program,"
                 f" which serves {', '.join(sorted(self.details['methods']))}"
             )
         if name == "__ray_call__":
@@ -291,23 +287,23 @@ class Instance:
             return _terminate
         function: Any = getattr(self.value, name)
         if not callable(function) and callable(getattr(type(self.value), name, None)):
-            # An attribute of that name hides the method, which is what the caller means.
+            # An instance attribute shadows the method, but the caller means the method.
             function = inspect.getattr_static(type(self.value), name).__get__(self.value)
         return cast("Callable[..., Any]", function)
 
     def _served_methods(self) -> set[str]:
-        """Return what may be called of an object that a program serves: it runs no other code."""
-        ends = () if self.details.get("data_only") else (TERMINATE,)
-        return {*self.details["methods"], *ends}
+        """Return the only methods that callers may invoke on a served object."""
+        terminate = () if self.details.get("data_only") else (TERMINATE,)
+        return {*self.details["methods"], *terminate}
 
     @staticmethod
     def _retry_types(packed: bytes | None, options: Any) -> tuple[type[BaseException], ...]:
-        given: Any = options.retry_exceptions if options is not None else False
+        retry_exceptions: Any = options.retry_exceptions if options is not None else False
         if packed is not None:
-            given = pickle.loads(packed)
-        if given is True:
+            retry_exceptions = pickle.loads(packed)
+        if retry_exceptions is True:
             return (Exception,)
-        return tuple(given) if given else ()
+        return tuple(retry_exceptions) if retry_exceptions else ()
 
 
 def _terminate() -> None:

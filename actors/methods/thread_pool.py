@@ -1,10 +1,10 @@
-"""Threads for actors whose synchronous methods run at the same time.
+"""Thread pools for actors whose synchronous methods run concurrently.
 
-What    Each group of an actor has threads of its own, which take its calls in turn. They stay as
-        long as the actor lives: what its methods keep there (threading.local(), a connection to
-        SQLite) is there the next time. Where thousands of actors may share this process, a group
-        has as many as it needs at once, and those of a larger group end when they are idle.
-Never   starts calls of one group out of order, or holds back a result while a thread is idle.
+Each concurrency group has its own threads, which take its calls round-robin and in order. They live
+as long as the actor, so thread-local state such as a SQLite connection survives between calls. In a
+shared worker, which may have thousands of actors, a group gets threads only on demand, and a group
+with a limit above one loses them when they are idle. A thread flushes its results before it becomes
+idle.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from .instance import Group, Instance
 
 _IDLE_S = 5.0
 _IN_TURN_MAX = 64
-"""So many threads of a group take calls in turn; more begin only where all are busy."""
+"""The most threads that a group uses round-robin. More start only if all are busy."""
 _Job = tuple[Instance, Group, ActorCall]
 
 
 class _Worker:
-    """One thread and the place where it is handed its next call."""
+    """One pool thread, and the queue through which it gets its next call."""
 
     __slots__ = ("inbox",)
 
     def __init__(self) -> None:
         self.inbox: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
-        """None: end."""
+        """None makes the thread exit."""
 
 
 class _Pool:
@@ -47,19 +47,18 @@ class _Pool:
     def __init__(self) -> None:
         self.workers: list[_Worker] = []
         self.idle: deque[_Worker] = deque()
-        """The one that has been idle for longest first."""
+        """The idle threads, longest idle first."""
 
 
 class Threads:
-    """The threads of one worker process, whatever actor they serve.
+    """The thread pools of all actors in one worker.
 
     Args:
-        runner: of the calls.
-        call_ended: told of each that was taken and has ended.
+        call_ended: called after each submitted call has finished.
     """
 
-    def __init__(self, runner: CallRunner, call_ended: Callable[[Instance], None]) -> None:
-        self._runner = runner
+    def __init__(self, executor: CallRunner, call_ended: Callable[[Instance], None]) -> None:
+        self._runner = executor
         self._call_ended = call_ended
         self._lock = threading.Lock()
         self._pools: dict[Group, _Pool] = {}
@@ -67,7 +66,7 @@ class Threads:
         self._waiting: dict[tuple[bytes, int], ActorCall] = {}
 
     def submit(self, instance: Instance, call: ActorCall) -> None:
-        """Take a call; it begins when its group has room."""
+        """Accept a call, which starts as soon as its group is below its limit."""
         try:
             group = instance.groups[instance.method(call.method).group]
         except BaseException as error:
@@ -88,8 +87,8 @@ class Threads:
         pool = self._pools.get(group)
         if pool is None:
             pool = self._pools[group] = _Pool()
-        in_turn = 1 if self._runner.workplace.shared else min(group.limit, _IN_TURN_MAX)
-        if pool.idle and len(pool.workers) >= in_turn:
+        round_robin = 1 if self._runner.workplace.shared else min(group.limit, _IN_TURN_MAX)
+        if pool.idle and len(pool.workers) >= round_robin:
             pool.idle.popleft().inbox.put(job)
             return
         worker = _Worker()
@@ -100,7 +99,7 @@ class Threads:
         try:
             start_thread(thread, 0.0 if pool.idle else inf)
         except OSError:
-            pool.idle.popleft().inbox.put(job)  # The system gives no more threads.
+            pool.idle.popleft().inbox.put(job)  # The system is out of threads.
         else:
             pool.workers.append(worker)
 
@@ -111,28 +110,28 @@ class Threads:
             job = self._next(worker, *job)
 
     def _run(self, instance: Instance, group: Group, call: ActorCall) -> None:
-        runner = self._runner
+        executor = self._runner
         execution = Execution(call.client, call.number, "", instance.place)
         key = (call.client, call.number)
         self._running[key] = execution
         current_task.local.set(execution)
         try:
-            if not instance.ended and not (runner.cancelled and runner.was_cancelled(call)):
-                runner.execute(instance, call, execution)
+            if not instance.ended and not (executor.cancelled and executor.was_cancelled(call)):
+                executor.execute(instance, call, execution)
         finally:
             del self._running[key]
             current_task.local.set(None)
-        workplace = runner.workplace
-        if workplace.outbound.unsent and not group.waiting:
-            workplace.runtime.sender.flush()
+        context = executor.workplace
+        if context.outbound.unsent and not group.waiting:
+            context.runtime.sender.flush()
         else:
-            workplace.linger(more=True)
+            context.linger(more=True)
         self._call_ended(instance)
 
     def _next(
         self, worker: _Worker, instance: Instance, group: Group, _call: ActorCall
     ) -> _Job | None:
-        """Return what this thread runs next: of its group, else what anybody hands it."""
+        """Return this thread's next call, waiting for one if necessary; None makes it exit."""
         with self._lock:
             if group.waiting:
                 call = group.waiting.popleft()
@@ -154,27 +153,26 @@ class Threads:
                     pool.idle.remove(worker)
                     pool.workers.remove(worker)
                     return None
-            return worker.inbox.get()  # Handed over in this very moment.
+            return worker.inbox.get()  # A call was assigned just after the timeout.
 
     # -- from other threads ------------------------------------------------------------------------
 
     def cancel(self, client: bytes, number: int) -> Execution | None:
-        """Mark a running call as cancelled: a thread can't be interrupted, it may look itself."""
+        """Mark a running call as cancelled. A thread cannot be interrupted, but it may check."""
         execution = self._running.get((client, number))
         if execution is not None:
             execution.cancel(number)
         return execution
 
     def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
-        """Return a call that has been taken and has not begun."""
         return self._waiting.get((client, number))
 
     def waiting(self) -> list[ActorCall]:
-        """Return the calls that wait for room in their group (any thread)."""
+        """Return the submitted calls that have not started (any thread)."""
         return list(self._waiting.values())
 
     def abandon(self, instance: Instance) -> None:
-        """The actor has ended: its waiting calls go; those that run can't be stopped."""
+        """Drop an ended actor's waiting calls and idle threads. Running calls cannot be stopped."""
         with self._lock:
             for group in instance.groups.values():
                 for call in group.waiting:
@@ -186,5 +184,5 @@ class Threads:
 
     @property
     def busy(self) -> int:
-        """How many calls run."""
+        """The number of running calls."""
         return len(self._running)

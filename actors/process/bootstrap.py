@@ -1,9 +1,7 @@
-"""How a worker begins: in a fork of the zygote, or in an interpreter of its own.
+"""Starts a worker, either in a fork of the zygote or in a new interpreter.
 
-What    begin() makes a worker of a process whose descriptors and signals are its own already.
-        begin_alone() does it where the worker's runtime_env needed another interpreter
-        (actors/runtime_env/activation.py), with what the process before it has left word of.
-Never   returns before the worker's work is over.
+A worker needs a new interpreter if its runtime_env cannot be applied to a fork
+(runtime_env/activation.py). Its arguments then pass through a file across the exec().
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from .reaper import allow_sessions
 
 
 def import_everything() -> None:
-    """Import what workers need, before there is one."""
+    """Import everything that workers need, so that forks share it."""
     import hmac
 
     import cloudpickle
@@ -42,9 +40,9 @@ def import_everything() -> None:
 
 
 def prepare() -> None:
-    """Let this process print, be interrupted and be looked into as a worker is."""
+    """Set up a worker's signals, standard streams and fault handler."""
     allow_sessions()
-    # Not SIG_IGN, which what a task starts would inherit: nobody could interrupt it.
+    # Not SIG_IGN, which a task's subprocesses would inherit and become uninterruptible.
     signal.signal(signal.SIGINT, lambda _number, _frame: None)
     sys.stdout, sys.stderr = standard_stream(1), standard_stream(2)
     guard_threads()
@@ -55,40 +53,34 @@ def prepare() -> None:
 def begin(
     directory: str,
     process: bytes,
-    begun: tuple[int, int],
+    started_region: tuple[int, int],
     *,
     variables: Mapping[str, str],
     refusal: str = "",
     package_path: Sequence[str] = (),
 ) -> int:
-    """Be a worker; returns the status to exit with.
+    """Run a worker whose descriptors and signals are set up, and return its exit status.
 
     Args:
-        directory: of the node.
-        process: our id.
-        begun: descriptor and region of the memory where we note which calls have begun.
-        variables: that the node gives this worker.
-        refusal: why it has not got its packages; "": it has them.
+        directory: the node's directory.
+        started_region: the descriptor and region of the memory that records started calls.
+        variables: the environment variables that the node gives this worker.
+        setup_error: the reason why its runtime_env could not be set up, or "".
         package_path: the entries of sys.path that its own packages have added.
     """
     from ..runtime_env.activation import Around
     from ..worker_loop import run
 
-    around = Around(directory, variables, refusal=refusal, package_path=package_path)
-    return run(directory, process, begun, around=around)
+    runtime_env = Around(directory, variables, refusal=refusal, package_path=package_path)
+    return run(directory, process, started_region, around=runtime_env)
 
 
 def begin_alone(descriptor: int, directory: str) -> NoReturn:
-    """Go on as the worker that this process was before it took another interpreter.
-
-    Args:
-        descriptor: of a file with what it was told.
-        directory: of the node.
-    """
+    """Resume a worker's start after exec(), with the arguments in the file `descriptor`."""
     with open(descriptor, encoding="utf-8") as file:
         request = json.load(file)
     for inherited in request["descriptors"]:
-        os.set_inheritable(inherited, False)  # We have it; what tasks start does not.
+        os.set_inheritable(inherited, False)  # A task's subprocesses must not inherit it.
     started_with = {os.path.abspath(each) for each in os.getenv("PYTHONPATH", "").split(os.pathsep)}
     for name, value in request["restore"].items():
         if value is None:
@@ -111,4 +103,4 @@ def begin_alone(descriptor: int, directory: str) -> NoReturn:
     with contextlib.suppress(OSError, ValueError):
         sys.stdout.flush()
         sys.stderr.flush()
-    os._exit(status)  # As a forked worker does: threads that tasks have left must not delay it.
+    os._exit(status)  # As in a forked worker: leftover threads must not delay the exit.

@@ -1,8 +1,8 @@
-"""A process that a task has forked, and that comes back out of the task: it ends there.
+"""Ends a task's forked child if it returns from the task into the worker's code.
 
-What    os.fork() copies the worker, with its place in its loop and its connections. Such a copy is
-        to run what the user wrote for it, and nothing of the worker's: no results, no next task.
-Never   costs the worker anything: what a copy meets on its way back is changed in the copy.
+os.fork() copies the whole worker, including its loop and connections. The child must run only the
+user's code: it must not send results or start the next task. The exits are patched in the child, so
+the worker itself pays nothing.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from .worker_process import Worker
 
 
 class _Way:
-    """Whatever is asked of it ends the process."""
+    """An object whose every method exits the process."""
 
     def __getattr__(self, _name: str) -> Callable[..., NoReturn]:
         return _leave
 
 
-def watch(workplace: Worker, tasks: TaskRunner) -> None:
-    """Have every copy of this worker end where it would go on as the worker."""
-    os.register_at_fork(after_in_child=lambda: _close_ways(workplace, tasks))
+def watch(context: Worker, tasks: TaskRunner) -> None:
+    """Make every forked child of this worker exit before it would act as the worker."""
+    os.register_at_fork(after_in_child=lambda: _close_ways(context, tasks))
 
 
-def _close_ways(workplace: Any, tasks: TaskRunner) -> None:
-    leave_to_parent([workplace.notes.descriptor])
+def _close_ways(context: Any, tasks: TaskRunner) -> None:
+    leave_to_parent([context.notes.descriptor])
     tasks.forget_batch()
-    workplace.outbound = workplace.streams.outbound = _Way()
-    workplace.values.make_outcome, workplace.values.make_error = _leave, _leave_with
-    workplace.crash = _leave
+    context.outbound = context.streams.outbound = _Way()
+    context.values.make_outcome, context.values.make_error = _leave, _leave_with
+    context.crash = _leave
 
 
 def _leave(status: object = 0, *_others: object) -> NoReturn:
-    """End as a program does that has come to its end, or called sys.exit()."""
+    """Exit like a program that has finished or called sys.exit()."""
     for stream in (sys.stdout, sys.stderr):
         if stream is not None and not stream.closed:
             stream.flush()

@@ -1,11 +1,10 @@
-"""Workers that may run only while a lease stands, stopped by the zygote when it is over.
+"""Fencing: the zygote suspends the workers of actors while their lease has expired.
 
-What    The node says which workers host actors and under which slot of its table of leases. Where
-        a slot's end has passed, its workers get SIGSTOP, and SIGCONT when it has been moved on.
-        This is done here and not in the node, because the node's own process may stand still,
-        and not in the workers, because user code may hold the interpreter.
-Never   signals a process that is no child of the zygote, or continues one that it did not stop.
-Spec    docs/explanation/no-two-copies.md.
+The node assigns each such worker to a slot of its lease table. If the slot expires, its workers get
+SIGSTOP, and after a renewal SIGCONT. So an actor that is restarted on another node never runs twice
+at the same time. The node cannot do this, because its own process may be paused, and a worker
+cannot, because user code may hold the GIL. Only children of the zygote are signalled, and only
+those that it has stopped are continued.
 """
 
 from __future__ import annotations
@@ -18,21 +17,16 @@ from collections.abc import Callable
 from zray.store.lease_table import LeaseTable
 
 _STOPPED_POLL_S = 0.01
-"""Between two looks at the table while something is stopped."""
+"""The polling interval while any worker is stopped."""
 _RUNNING_POLL_S = 0.5
-"""And while something under a lease runs, at most: a node that has only just joined learns of its
-own lease after the first actors run, and nothing tells of an end that was moved nearer."""
+"""The longest polling interval otherwise. A node that has just joined learns of its own lease only
+after its first actors run, and an expiry that moves earlier is not announced."""
 _UNGUARDED = 0
-"""The slot of workers that host nothing any more."""
+"""The slot of workers that no longer run an actor."""
 
 
 class Guards:
-    """The guarded workers of one zygote.
-
-    Args:
-        table: of the node.
-        kill: called with a pid and a signal for it.
-    """
+    """The fenced workers of one zygote."""
 
     def __init__(
         self, table: LeaseTable, kill: Callable[[int, signal.Signals], object] = os.kill
@@ -43,33 +37,33 @@ class Guards:
         self._stopped: set[int] = set()
 
     def add(self, pid: int, slot: int) -> None:
-        """A child of ours runs under this lease from now on."""
+        """Put a child under the lease in this slot."""
         self._slots[pid] = slot
 
     def forget(self, pid: int) -> None:
-        """A child has been reaped: its number may be another process's soon."""
+        """Forget a reaped child, whose pid may be reused."""
         self._slots.pop(pid, None)
         self._stopped.discard(pid)
 
     def enforce(self, now: float) -> float | None:
-        """Stop and continue what is due; returns in how many seconds to look again."""
+        """Stop and continue workers as needed; return the seconds until the next check."""
         if not self._slots:
             return None
-        ends = {slot: self._table.end(slot) for slot in set(self._slots.values())}
+        expiries = {slot: self._table.end(slot) for slot in set(self._slots.values())}
         for pid, slot in self._slots.items():
-            if ends[slot] <= now and pid not in self._stopped:
+            if expiries[slot] <= now and pid not in self._stopped:
                 self._stopped.add(pid)
                 self._signal(pid, signal.SIGSTOP)
-            elif ends[slot] > now and pid in self._stopped:
+            elif expiries[slot] > now and pid in self._stopped:
                 self._stopped.discard(pid)
                 self._signal(pid, signal.SIGCONT)
         if self._stopped:
             return _STOPPED_POLL_S
-        if ends.keys() == {_UNGUARDED}:
+        if expiries.keys() == {_UNGUARDED}:
             return None
-        return min(_RUNNING_POLL_S, min(ends.values()) - now)
+        return min(_RUNNING_POLL_S, min(expiries.values()) - now)
 
     def _signal(self, pid: int, signum: signal.Signals) -> None:
-        # It is not reaped, so the number is its own, whether it lives or not.
+        # The child has not been reaped, so its pid cannot have been reused.
         with contextlib.suppress(ProcessLookupError):
             self._kill(pid, signum)

@@ -1,10 +1,10 @@
-"""What the tasks of a worker have started ends with it.
+"""Kills the subprocesses that a worker's tasks have started, after the worker has died.
 
-What    A worker leads a process group, so that a signal to "all of mine" hits its own processes and
-        no others. Whose parent has died comes to the zygote, also out of a group of its own, and is
-        known by what it has from its worker: group, environment, output. It gets SIGTERM when its
-        worker is dead, and SIGKILL a moment later.
-Never   signals a process that it does not have to reap, and whose number could be another's.
+Each worker leads a process group, so that a task that signals its own group hits no other worker.
+The zygote is a subreaper, so it adopts orphans even if they have left the group. It matches an
+orphan to a worker by its group, its environment or its output pipes. An orphan gets SIGTERM when
+its worker dies, and SIGKILL after a grace period. Only unreaped children and their groups are
+signalled, so a reused pid is never hit.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from dataclasses import dataclass
 from zray._syscalls import set_child_subreaper
 
 WORKER_VARIABLE = "ZRAY_WORKER_ID"
-"""Of every process that a worker starts, unless it is given an environment of its own."""
+"""An environment variable that a worker's subprocesses inherit, and that identifies them."""
 
 GRACE_S = 0.5
-"""Between SIGTERM and SIGKILL: a process may have files to remove."""
+"""The time between SIGTERM and SIGKILL, in which a process can clean up."""
 _LOOK_S = 0.02
 _PATIENCE_S = 5.0
 
 
 @dataclass(slots=True)
 class _Family:
-    """A worker, and how its descendants are known.
+    """The traits that identify the descendants of one worker.
 
     Args:
-        mark: its entry in their environment.
-        outputs: the pipes it prints to, as /proc names them.
-        until: when it is dead: from when on its descendants get SIGKILL.
+        env_entry: the worker's entry in their environment.
+        outputs: the worker's output pipes, as /proc names them.
+        kill_at: the time from which they get SIGKILL; None while the worker is alive.
     """
 
     mark: bytes
@@ -44,28 +44,22 @@ class _Family:
 
 
 class Descendants:
-    """The descendants of the workers of this process, which forks them."""
+    """Tracks the descendants of the workers that this process forks."""
 
     def __init__(self) -> None:
         self._families: dict[int, _Family] = {}
-        """By the worker's pid, which is its group: the kernel gives it to nobody else while one of
-        the group lives."""
+        """By the worker's pid, which is also its group id. The kernel does not reuse it while the
+        group has members."""
         self._told: set[int] = set()
 
     def begin(self, worker: int, process: bytes, outputs: Iterable[int]) -> None:
-        """Name a child that was forked just now.
-
-        Args:
-            worker: its pid.
-            process: its id.
-            outputs: descriptors here of the pipes that it prints to.
-        """
+        """Register a newly forked worker by its pid, its process id and its output pipes."""
         lead_group(worker)
         pipes = tuple(f"pipe:[{os.fstat(output).st_ino}]" for output in outputs)
         self._families[worker] = _Family(_mark(process), pipes)
 
     def ended(self, worker: int) -> None:
-        """A worker is dead and is not reaped: what is in its group is told to end."""
+        """Send SIGTERM to the group of a worker that has died and is not yet reaped."""
         family = self._families.get(worker)
         if family is not None:
             family.until = time.monotonic() + GRACE_S
@@ -73,7 +67,7 @@ class Descendants:
                 os.killpg(worker, signal.SIGTERM)
 
     def look(self) -> float | None:
-        """End what dead workers have left; returns in how many seconds to look again."""
+        """Signal the orphans of dead workers; return the seconds until the next check."""
         dead = {pid for pid, family in self._families.items() if family.until is not None}
         if not dead:
             return None
@@ -82,28 +76,27 @@ class Descendants:
             orphans = children()
         except OSError:
             return _LOOK_S
-        left = set()
+        with_orphans = set()
         for orphan in orphans:
             worker = None if orphan in self._families else self._worker_of(orphan)
             if worker not in dead:
                 continue
-            left.add(worker)
-            until = self._families[worker].until or now
-            if now >= until:
+            with_orphans.add(worker)
+            kill_at = self._families[worker].until or now
+            if now >= kill_at:
                 _signal(orphan, signal.SIGKILL)
             elif orphan not in self._told:
                 self._told.add(orphan)
                 _signal(orphan, signal.SIGTERM)
-        for worker in dead - left:
+        for worker in dead - with_orphans:
             del self._families[worker]
-        return _LOOK_S if left else None
+        return _LOOK_S if with_orphans else None
 
     def reaped(self, pid: int) -> None:
-        """This child is no more."""
         self._told.discard(pid)
 
     def _worker_of(self, orphan: int) -> int | None:
-        """Return the worker that an orphan comes from, None where it has nothing of any."""
+        """Return the worker that an orphan descends from, or None if nothing identifies one."""
         with contextlib.suppress(OSError):
             group = os.getpgid(orphan)
             if group in self._families:
@@ -126,7 +119,7 @@ def _mark(process: bytes) -> bytes:
 
 
 def adopt_orphans() -> None:
-    """Become the parent of every process below this one whose own parent dies."""
+    """Become the parent of every descendant whose own parent dies."""
     try:
         set_child_subreaper()
     except OSError as error:  # gVisor has no subreapers.
@@ -139,13 +132,13 @@ def adopt_orphans() -> None:
 
 
 def lead_group(pid: int = 0) -> None:
-    """Give a child, or this process, a process group of its own: said by both, whoever is first."""
+    """Give a process its own group. Both parent and child call this, to avoid a race."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.setpgid(pid, pid)
 
 
 def allow_sessions() -> None:
-    """Let user code in this worker call os.setsid(), which the kernel refuses a group's leader."""
+    """Let user code call os.setsid(), which the kernel does not allow for a group leader."""
     setsid = os.setsid
 
     def leave_group_first() -> None:
@@ -157,11 +150,11 @@ def allow_sessions() -> None:
 
 
 def children() -> list[int]:
-    """Return the children of this process, dead ones that are not reaped included.
+    """Return the children of this process, including zombies.
 
-    Raises OSError where /proc can't be read now, for want of memory or descriptors.
+    Raises OSError if /proc cannot be read for lack of memory or descriptors.
     """
-    own = f"/proc/self/task/{os.getpid()}/children"  # Orphans come to the main thread.
+    own = f"/proc/self/task/{os.getpid()}/children"  # The main thread adopts orphans.
     try:
         with open(own) as file:
             return [int(pid) for pid in file.read().split()]
@@ -180,27 +173,27 @@ def _is_child(pid: str) -> bool:
 
 
 def end_all(workers: Iterable[int]) -> None:
-    """End every process below this one, and reap them all.
+    """Kill and reap all descendants of this process.
 
-    What workers have started may clean up, where they have started anything; workers may not.
+    Workers get SIGKILL at once. Their subprocesses get a grace period to clean up.
     """
     for worker in workers:
         _signal(worker, signal.SIGKILL)
-    began = time.monotonic()
-    told: set[int] = set()
-    # One that hangs in the kernel does not even die of SIGKILL: it is not waited for.
-    while reap_all() and (for_s := time.monotonic() - began) < _PATIENCE_S:
-        is_over = for_s >= GRACE_S
-        with contextlib.suppress(OSError):  # Tried again, as long as there are any.
+    started = time.monotonic()
+    terminated: set[int] = set()
+    # A process that hangs in the kernel survives even SIGKILL, so the wait is bounded.
+    while reap_all() and (elapsed_s := time.monotonic() - started) < _PATIENCE_S:
+        grace_expired = elapsed_s >= GRACE_S
+        with contextlib.suppress(OSError):  # The loop tries again.
             for pid in children():
-                if is_over or pid not in told:
-                    told.add(pid)
-                    _signal(pid, signal.SIGKILL if is_over else signal.SIGTERM)
+                if grace_expired or pid not in terminated:
+                    terminated.add(pid)
+                    _signal(pid, signal.SIGKILL if grace_expired else signal.SIGTERM)
         time.sleep(_LOOK_S / 10)
 
 
 def reap_all() -> bool:
-    """Take leave of every child that is dead; returns whether others live."""
+    """Reap every dead child, and return whether any are still alive."""
     try:
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass

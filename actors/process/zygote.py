@@ -1,9 +1,8 @@
-"""The zygote: a process that has imported everything and forks workers in 2 ms.
+"""The zygote: a process that has imported everything, and forks a worker in 2 ms.
 
-What    Imports once, then forks at every FORK; reaps its children and reports how they ended.
-        Stops those that host actors while their lease is over (lease_fencing.py).
-        It never makes a zmq context: a fork after one would keep its peers' descriptors open.
-Never   runs user code, starts a thread, or outlives its node.
+It forks on each FORK, reaps its children and reports their exits, and fences workers whose lease
+has expired (lease_fencing.py). It exits with its node. It runs no user code, starts no threads and
+creates no zmq context: a fork would otherwise keep the peers' descriptors open.
 """
 
 from __future__ import annotations
@@ -32,19 +31,19 @@ from .lease_fencing import Guards
 from .reaper import WORKER_VARIABLE, Descendants, adopt_orphans, end_all, lead_group
 
 _NOT_OURS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-"""Sent to a group, a session or by name. The node decides what follows: its EOF reaches us."""
+"""Signals sent to a whole group or by name. The node handles them, and the zygote sees its EOF."""
 
 
-def serve(descriptor: int, directory: str, begun: int) -> int:
-    """Serve FORK until the node goes; then end every child.
+def serve(descriptor: int, directory: str, started_fd: int) -> int:
+    """Serve FORK requests until the node exits, and then kill all children.
 
     Args:
-        descriptor: of the stream to the node.
-        directory: the node's.
-        begun: descriptor of the memory where workers note which calls have begun.
+        descriptor: the stream to the node.
+        directory: the node's directory.
+        started_fd: the descriptor of the memory in which workers record started calls.
     """
-    os.set_inheritable(begun, False)  # Forked workers have it; what they start does not.
-    # Who has started the node may have blocked some, and whatever it started has got that from it.
+    os.set_inheritable(started_fd, False)  # Workers get it, but not their subprocesses.
+    # The node's parent may have blocked some signals, and the mask is inherited.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for number in _NOT_OURS:
         signal.signal(number, signal.SIG_IGN)
@@ -54,21 +53,21 @@ def serve(descriptor: int, directory: str, begun: int) -> int:
     wake = Wake()
     signal.signal(signal.SIGCHLD, lambda _number, _frame: wake.set())
     gc.collect()
-    gc.freeze()  # Collections in children must not touch, and so copy, these pages.
+    gc.freeze()  # Otherwise the children's collections would copy these pages.
     channel.send(frames.pack(messages.ZYGOTE_READY, os.getpid()))
     children: dict[int, bytes] = {}
-    descendants = Descendants()
-    unused = Unused(directory)
-    guards: Guards | None = None
+    reaper = Descendants()
+    evictor = Unused(directory)
+    fencing: Guards | None = None
     poller = select.poll()
     poller.register(channel.fileno(), select.POLLIN)
     poller.register(wake.fileno(), select.POLLIN)
     channel.socket.setblocking(False)
     alive = True
     while alive:
-        guarded_s = None if guards is None else guards.enforce(time.monotonic())
-        dues_s = (guarded_s, descendants.look(), unused.look())
-        due_s = min((due_s for due_s in dues_s if due_s is not None), default=None)
+        fencing_s = None if fencing is None else fencing.enforce(time.monotonic())
+        deadlines_s = (fencing_s, reaper.look(), evictor.look())
+        due_s = min((due_s for due_s in deadlines_s if due_s is not None), default=None)
         poller.poll(None if due_s is None else math.ceil(due_s * 1000))
         wake.clear()
         received, alive = channel.drain()
@@ -76,46 +75,46 @@ def serve(descriptor: int, directory: str, begun: int) -> int:
             _version, kind, _payload_count, *fields = frames.unpack(packed)
             if kind == messages.FORK:
                 process, details = fields
-                request = [process, {**details, "begun": begun}]
-                pid = _fork(channel, children, descendants, request, directory)
-                unused.begin(pid, details["env"])
+                request = [process, {**details, "begun": started_fd}]
+                pid = _fork(channel, children, reaper, request, directory)
+                evictor.begin(pid, details["env"])
             elif kind == messages.GUARD:
-                guards = guards or Guards(_lease_table(channel))
-                _guard(guards, children, *fields)
-        alive = _reap(channel, children, guards, descendants, unused) and alive
+                fencing = fencing or Guards(_lease_table(channel))
+                _guard(fencing, children, *fields)
+        alive = _reap(channel, children, fencing, reaper, evictor) and alive
     end_all(children)
     return 0
 
 
 def _lease_table(channel: Channel) -> LeaseTable:
-    """Return the node's table of leases, which came with its first GUARD."""
+    """Return the node's lease table, whose descriptor came with the first FENCE_WORKER."""
     return LeaseTable(channel.descriptors.popleft(), writable=False)
 
 
-def _guard(guards: Guards, children: dict[int, bytes], process: bytes, slot: int) -> None:
+def _guard(fencing: Guards, children: dict[int, bytes], process: bytes, slot: int) -> None:
     for pid, child in children.items():
         if child == process:
-            guards.add(pid, slot)
+            fencing.add(pid, slot)
 
 
 def _reap(
     channel: Channel,
     children: dict[int, bytes],
-    guards: Guards | None,
-    descendants: Descendants,
-    unused: Unused,
+    fencing: Guards | None,
+    reaper: Descendants,
+    evictor: Unused,
 ) -> bool:
-    """Take leave of the dead, and tell of the workers among them; False where nobody listens."""
+    """Reap dead children and report the workers among them; return False if the node has gone."""
     while (pid := _dead_child()) is not None:
         if pid in children:
-            descendants.ended(pid)  # Until it is reaped, its number is its group's for certain.
+            reaper.ended(pid)  # Until it is reaped, its group id cannot be reused.
         _pid, status = os.waitpid(pid, 0)
-        descendants.reaped(pid)
-        unused.ended(pid)
+        reaper.reaped(pid)
+        evictor.ended(pid)
         if children.pop(pid, None) is None:
-            continue  # A process of a task, whose own parent was dead.
-        if guards is not None:
-            guards.forget(pid)
+            continue  # An adopted subprocess of a task.
+        if fencing is not None:
+            fencing.forget(pid)
         try:
             _send(channel, frames.pack(messages.CHILD_EXITED, pid, status))
         except OSError:
@@ -125,10 +124,10 @@ def _reap(
 
 def _dead_child() -> int | None:
     try:
-        found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        info = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
         return None
-    return None if found is None else found.si_pid
+    return None if info is None else info.si_pid
 
 
 def _send(channel: Channel, message: bytes) -> None:
@@ -142,21 +141,21 @@ def _send(channel: Channel, message: bytes) -> None:
 def _fork(
     channel: Channel,
     children: dict[int, bytes],
-    descendants: Descendants,
+    reaper: Descendants,
     request: list[Any],
     directory: str,
 ) -> int:
-    """Fork a worker; returns its pid, or below 0 why there is none."""
+    """Fork a worker, and return its pid or a negated errno."""
     process, arguments = request
     out, err = channel.descriptors.popleft(), channel.descriptors.popleft()
     try:
         pid = os.fork()
     except OSError as error:
-        pid = -(error.errno or errno.EAGAIN)  # For want of memory, or of processes: not for good.
+        pid = -(error.errno or errno.EAGAIN)  # A temporary lack of memory or processes.
     if pid == 0:
         _become_worker(channel, process, arguments, directory, out, err)
     if pid > 0:
-        descendants.begin(pid, process, (out, err))
+        reaper.begin(pid, process, (out, err))
         children[pid] = process
     os.close(out)
     os.close(err)
@@ -179,12 +178,14 @@ def _become_worker(
         os.close(out)
         os.close(err)
         prepare()
-        variables, begun = arguments["env"], arguments["begun"]
+        variables, started_fd = arguments["env"], arguments["begun"]
         region = arguments["region"]
         os.environ[WORKER_VARIABLE] = process.hex()
-        told = {"process": process.hex(), "begun": begun, "region": region}
-        refusal = enter(directory, variables, told)
-        status = begin(directory, process, (begun, region), variables=variables, refusal=refusal)
+        request = {"process": process.hex(), "begun": started_fd, "region": region}
+        setup_error = enter(directory, variables, request)
+        status = begin(
+            directory, process, (started_fd, region), variables=variables, refusal=setup_error
+        )
     except BaseException:
         import traceback
 

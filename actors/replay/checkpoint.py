@@ -1,9 +1,7 @@
-"""The state of an actor as bytes, and back.
+"""Serializes an actor's instance and the RNG state for a checkpoint.
 
-What    What an instance has in it, as pickle would ask the class: __getstate__ and __setstate__ are
-        honoured. The class stays where it is: who reads brings its own. The streams of random
-        numbers belong to the state.
-Never   writes anywhere, or runs a method of the user's but those two.
+The instance is reduced as pickle would do it, so __getstate__ and __setstate__ are honoured. The
+class is not stored: the reader supplies it.
 """
 
 from __future__ import annotations
@@ -20,13 +18,13 @@ from zray.serialization.blob import PLAIN
 from zray.serialization.reducers import custom_reducers
 
 NUMPY_STREAMS = "numpy.random.mtrand"
-"""The module that is there when numpy's own random numbers are in use: with them it begins them."""
+"""This module is imported, and seeds itself, when numpy's global RNG is first used."""
 _NEW: Any = copyreg.__newobj__  # type: ignore[attr-defined]
-"""What makes an instance without __init__."""
+"""The function with which pickle creates an instance without calling __init__."""
 
 
 class _Begin:
-    """What makes the instance, ahead of all that may refer to it."""
+    """Pickles as the creation of the instance, ahead of anything that refers to it."""
 
     def __init__(self, arguments: tuple[Any, ...]) -> None:
         self._arguments = arguments
@@ -36,7 +34,7 @@ class _Begin:
 
 
 _life: dict[str, Any] = {}
-"""The class of the instance that is made here, and then that instance."""
+"""The class of the instance that is being loaded, and then the instance itself."""
 
 
 def _begin(*arguments: Any) -> Any:
@@ -50,17 +48,17 @@ def _itself() -> Any:
 
 
 def state_of(value: Any) -> blob.Encoded:
-    """Return what an instance has in it, encoded.
+    """Encode the state of an instance.
 
     Raises:
-        SerializationError: something in it can't be pickled; the message names it.
+        SerializationError: a part of it cannot be pickled; the message names it.
     """
     try:
         reduced = value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-    except Exception as error:  # Of its class, or of the user's __getstate__.
+    except Exception as error:  # From its class, or from the user's __getstate__.
         raise SerializationError(f"{type(error).__name__}: {error}") from error
     if type(reduced) is not tuple or reduced[0] is not _NEW:
-        return blob.encode((value,))  # It makes itself anew, in a way of its own.
+        return blob.encode((value,))  # The class has a custom reduction.
     _make, (cls, *arguments), *contents = reduced
     state, items, pairs = (*contents, None, None, None)[:3]
     content = (_Begin(tuple(arguments)), state, list(items or ()), list(pairs or ()))
@@ -69,33 +67,33 @@ def state_of(value: Any) -> blob.Encoded:
             if type(each) not in PLAIN:
                 break
         else:
-            return blob.pickled(content)  # Some actors write their state with each call.
+            return blob.pickled(content)  # Fast path: some actors checkpoint on every call.
 
     def reduce(each: Any) -> Any:
-        """Let what refers to the instance, as its bound methods do, refer to the next one."""
+        """Make references to the instance, as in bound methods, point to the restored one."""
         return (_itself, ()) if each is value else each.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
-    former = custom_reducers.get(cls)
+    previous = custom_reducers.get(cls)
     custom_reducers[cls] = reduce
     try:
         return blob.encode(content)
     finally:
-        if former is None:
+        if previous is None:
             del custom_reducers[cls]
         else:
-            custom_reducers[cls] = former
+            custom_reducers[cls] = previous
 
 
 def instance_of(cls: type, encoded: bytes) -> Any:
-    """Return an instance of a class that has in it what state_of() has said."""
+    """Return an instance of `cls` with the state that encode_state() has encoded."""
     _life["class"] = cls
     try:
-        found = blob.decode(encoded, writable=True)
+        decoded = blob.decode(encoded, writable=True)
     finally:
         _life.clear()
-    if len(found) == 1:
-        return found[0]
-    value, state, items, pairs = found
+    if len(decoded) == 1:
+        return decoded[0]
+    value, state, items, pairs = decoded
     if state is not None:
         _set_state(value, state)
     if items:
@@ -106,7 +104,7 @@ def instance_of(cls: type, encoded: bytes) -> Any:
 
 
 def _set_state(value: Any, state: Any) -> None:
-    """Do as pickle does."""
+    """Apply a state as pickle does."""
     if hasattr(value, "__setstate__"):
         value.__setstate__(state)
         return
@@ -118,23 +116,21 @@ def _set_state(value: Any, state: Any) -> None:
 
 
 def seed_streams(seed: int) -> None:
-    """Begin the streams of random numbers."""
     random.seed(seed)
     if NUMPY_STREAMS in sys.modules:
         sys.modules["numpy"].random.seed(seed & 0xFFFFFFFF)
 
 
 def streams() -> bytes:
-    """Return where the streams of random numbers are."""
-    theirs = sys.modules["numpy"].random.get_state() if NUMPY_STREAMS in sys.modules else None
-    return pickle.dumps((random.getstate(), theirs), pickle.HIGHEST_PROTOCOL)
+    """Return the state of `random` and `numpy.random`."""
+    numpy_state = sys.modules["numpy"].random.get_state() if NUMPY_STREAMS in sys.modules else None
+    return pickle.dumps((random.getstate(), numpy_state), pickle.HIGHEST_PROTOCOL)
 
 
 def set_streams(packed: bytes) -> None:
-    """Go on with the streams of random numbers where they were."""
-    ours, theirs = pickle.loads(packed)
-    random.setstate(ours)
-    if theirs is not None:
+    python_state, numpy_state = pickle.loads(packed)
+    random.setstate(python_state)
+    if numpy_state is not None:
         import numpy
 
-        numpy.random.set_state(theirs)
+        numpy.random.set_state(numpy_state)

@@ -77,11 +77,11 @@ class Checkpointer:
         replies: ReplyLog,
         pins: ReferencePins,
         interactions: InteractionTracker,
-        repeats: Repeats,
+        deduplicator: Repeats,
     ) -> None:
         self._runtime, self._instance = runtime, instance
         self._log, self._replies, self._pins = log, replies, pins
-        self._interactions, self._repeats = interactions, repeats
+        self._interactions, self._repeats = interactions, deduplicator
         self.policy = CheckpointPolicy(instance, log)
         self.failure = ""
         """The reason why the state could not be pickled, if that has happened."""
@@ -89,12 +89,12 @@ class Checkpointer:
     def load(self, cls: type, contents: journal_reader.Past) -> list[Reply]:
         """Restore the actor from its latest checkpoint, and return the replies stored there."""
         assert contents.checkpoint is not None
-        self._log.completed, last, replies, streams, state, _is_final = contents.checkpoint
+        self._log.completed, last, replies, rng_state, state, _is_final = contents.checkpoint
         resubmitted = self._pins.unfinished.begin_again(contents.unfinished)
         self._instance.value = checkpoint.instance_of(cls, state)
         resubmitted.clear()  # The state holds its own references now.
-        if streams:
-            checkpoint.set_streams(streams)
+        if rng_state:
+            checkpoint.set_streams(rng_state)
         self._instance.last.update(last)
         return list(map(tuple, replies))
 
@@ -122,17 +122,17 @@ class Checkpointer:
 
     def _append(self, encoded: blob.Encoded) -> None:
         log, journal = self._log, self._log.journal
-        known, is_large = self._repeats.known, encoded.nbytes > _SMALL_STATE_BYTES
+        table, is_large = self._repeats.known, encoded.nbytes > _SMALL_STATE_BYTES
         if is_large and journal.is_long and journal.begin_anew(encoded.nbytes):
-            known.say_all()
+            table.say_all()
         else:
-            known.say()
+            table.say()
         start = self._pins.prepare_checkpoint(encoded.refs, self._repeats.held())
         if self._runtime.session.outbox.calls:
             # The node must know every object that the checkpoint names.
             self._runtime.sender.flush()
-        streams = checkpoint.streams() if log.is_replayed else b""
-        fields = (log.completed, self._instance.last, self._replies.unconfirmed, streams)
+        rng_state = checkpoint.streams() if log.is_replayed else b""
+        fields = (log.completed, self._instance.last, self._replies.unconfirmed, rng_state)
         is_final = self._interactions.has_interacted()
         if is_large:
             parts = journal_reader.large_checkpoint(fields, encoded.to_parts(), is_final=is_final)
@@ -140,7 +140,7 @@ class Checkpointer:
         else:
             data = packb((*fields, blob.to_bytes(encoded), is_final))
             offset = journal.append(journal_reader.CHECKPOINT, data)
-        journal.start_at(known.begin_at(min(start, offset), journal.start))
+        journal.start_at(table.begin_at(min(start, offset), journal.start))
 
     def _encode(self) -> blob.Encoded | None:
         try:
@@ -150,7 +150,10 @@ class Checkpointer:
                 paths = ", ".join(culprits(self._instance.value, "self")) or "self"
                 self.failure = f"its state can't be pickled: {error.__cause__}; at fault: {paths}"
                 if self._log.is_replayed:
-                    who = f"{self._instance.described} keeps its whole journal, and"
-                    text = f"{who} can't come back once a call has dealt with others"
+                    subject = f"{self._instance.described} keeps its whole journal, and"
+                    text = (
+                        f"{subject} can't be recovered after a call has interacted with other tasks"
+                        " or actors"
+                    )
                     print(f"{text}: {self.failure}", file=sys.stderr)
             return None

@@ -1,9 +1,8 @@
-"""Actors with journals that share a worker: one of them has the floor, and runs.
+"""Context switching between the journaled actors of a shared worker.
 
-What    Whoever runs a call finds the process as its actor has left it: its own streams of random
-        numbers, and clocks and calls to others that go into its own journal. A call that waits
-        gives the floor to others, and has it again before it goes on.
-Never   decides which call is next, or runs one.
+One actor is *active* at a time. It has the process's RNG state to itself, and its clock readings
+and outgoing calls go into its own journal. A call that blocks lets other actors run, and becomes
+active again before it resumes.
 """
 
 from __future__ import annotations
@@ -24,70 +23,65 @@ if TYPE_CHECKING:
     from .rng_state import Chance
 
 _DESCRIPTORS = 3
-"""That an open journal takes."""
+"""The number of descriptors that an open journal uses."""
 
 
 class Speaker(Journaled, Protocol):
-    """An actor that may have the floor."""
+    """The state and the hooks of one actor that a context switch installs."""
 
     chance: Chance | None
     marks: Marks
 
-    def recorded(self, ask: Callable[[], Any]) -> Any:
-        """Return what the system says to the call that runs."""
+    def recorded(self, source: Callable[[], Any]) -> Any:
+        """Record or replay a nondeterministic value for the running call."""
 
     def is_final(self) -> None:
-        """The call that runs can't run again to the same end."""
+        """Force a checkpoint, because the running call cannot be replayed."""
 
-    def before_passing(self, kept: list[Any]) -> None:
-        """The call that runs is about to pass these references on."""
+    def before_passing(self, passed: list[Any]) -> None:
+        """Prepare for the running call to pass these references to another process."""
 
     def waits(self, *, waits: bool) -> None:
-        """The call that runs is about to wait, or goes on."""
+        """Record that the running call blocks or resumes."""
 
     def open_journal(self) -> None:
-        """It is about to be written."""
+        """Reopen the journal before it is written."""
 
     def rest_journal(self) -> None:
-        """Others need its descriptors."""
+        """Close the journal, to free its descriptors."""
 
 
 class Floor:
-    """That of one worker.
+    """Lets one journaled actor of a worker run at a time."""
 
-    Args:
-        workplace: of the worker.
-        repeatable: its calls to actors that know them again.
-    """
-
-    def __init__(self, workplace: Workplace, repeatable: RepeatableCalls) -> None:
-        from .rng_state import Chance  # Now: workers that have it from one process draw alike.
+    def __init__(self, context: Workplace, idempotent_calls: RepeatableCalls) -> None:
+        from .rng_state import Chance  # Imported late, so that workers get their own seeds.
 
         self.new_chance = Chance
-        self._workplace = workplace
-        self._repeatable = repeatable
+        self._workplace = context
+        self._repeatable = idempotent_calls
         self._free, self._next = threading.Lock(), threading.Lock()
-        """Who waits for the first has the second: else who runs call after call would keep it."""
+        """A waiter for the first lock holds the second, so a busy thread cannot starve it."""
         self._thread = 0
-        """Which has it; 0: none."""
+        """The active thread, or 0."""
         self._speaker: Speaker | None = None
-        """Who has it, or has had it last."""
+        """The active actor, or the last one that was active."""
         self._waiting: dict[int, tuple[Speaker, Any]] = {}
-        """By thread, whose call waits, and what Repeats has asked of its results."""
+        """For each blocked thread: its actor, and the Deduplicator's hook for its results."""
         self._open: OrderedDict[Speaker, None] = OrderedDict()
-        """Whose journals are open; who has run last is last."""
+        """The actors whose journals are open, least recently used first."""
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._open_max = max(1, descriptors // 2 // _DESCRIPTORS)
         self._callers: dict[Speaker, None] = {}
-        """Who has called actors that are to be told when that is over."""
+        """The actors that must still report finished parents to the actors that they called."""
         self.reads = 0
-        """How often a call has begun to wait."""
-        workplace.runtime.hooks.before_wait = self._count
+        """The number of waits that calls have started."""
+        context.runtime.hooks.before_wait = self._count
         recorded_clocks.record(
             self._recorded, self._is_ours, self._is_final, thread=lambda: self._thread
         )
 
-    # -- what the process asks of who has it -----------------------------------------------------
+    # -- Hooks that go to the active actor -------------------------------------------------------
 
     def _is_ours(self) -> bool:
         return self._thread == get_ident()
@@ -96,48 +90,47 @@ class Floor:
         if self._is_ours():
             self.reads += 1
 
-    def _recorded(self, ask: Callable[[], Any]) -> Any:
+    def _recorded(self, source: Callable[[], Any]) -> Any:
         assert self._speaker is not None
-        return self._speaker.recorded(ask)
+        return self._speaker.recorded(source)
 
     def _is_final(self) -> None:
         assert self._speaker is not None
         self._speaker.is_final()
 
-    # -- who has it --------------------------------------------------------------------------------
+    # -- Switching -------------------------------------------------------------------------------
 
-    def take(self, speaker: Speaker) -> bool:
-        """Wait until this thread has the floor for an actor; False: it has it already."""
+    def take(self, actor: Speaker) -> bool:
+        """Wait until this thread can activate an actor; return False if it is already active."""
         if self._is_ours():
             return False
         with self._next:
             self._free.acquire()
         self._thread = get_ident()
-        before = self._speaker
-        assert speaker.chance is not None
-        if before is speaker:
-            speaker.chance.forget_second()
+        previous = self._speaker
+        assert actor.chance is not None
+        if previous is actor:
+            actor.chance.forget_second()
             return True
-        if before is not None and before.chance is not None:
-            before.chance.put_away()
-        speaker.chance.bring()
-        self._speaker = self._workplace.journaled = speaker
+        if previous is not None and previous.chance is not None:
+            previous.chance.put_away()
+        actor.chance.bring()
+        self._speaker = self._workplace.journaled = actor
         runtime = self._workplace.runtime
-        runtime.hooks.on_unreplayable, runtime.objects.before_result = speaker.is_final, None
-        runtime.hooks.before_passing = speaker.before_passing
-        self._repeatable.marks = speaker.marks
-        self._open_journal(speaker)
+        runtime.hooks.on_unreplayable, runtime.objects.before_result = actor.is_final, None
+        runtime.hooks.before_passing = actor.before_passing
+        self._repeatable.marks = actor.marks
+        self._open_journal(actor)
         return True
 
-    def _open_journal(self, speaker: Speaker) -> None:
-        self._open[speaker] = None
-        self._open.move_to_end(speaker)
+    def _open_journal(self, actor: Speaker) -> None:
+        self._open[actor] = None
+        self._open.move_to_end(actor)
         while len(self._open) > self._open_max:
             self._open.popitem(last=False)[0].rest_journal()
-        speaker.open_journal()
+        actor.open_journal()
 
     def leave(self) -> None:
-        """Let others have it."""
         if self._repeatable.has_news:
             self._repeatable.has_news = False
             assert self._speaker is not None
@@ -146,43 +139,43 @@ class Floor:
         self._free.release()
 
     def waits(self) -> None:
-        """This thread is about to wait; what it runs may be a call of an actor that has it."""
+        """Let other actors run while this thread blocks, if it is the active one."""
         if self._is_ours():
-            objects, speaker = self._workplace.runtime.objects, self._speaker
-            assert speaker is not None
-            self._waiting[get_ident()] = (speaker, objects.before_result)
+            objects, actor = self._workplace.runtime.objects, self._speaker
+            assert actor is not None
+            self._waiting[get_ident()] = (actor, objects.before_result)
             objects.before_result = None
-            speaker.waits(waits=True)
-            self._open.pop(speaker, None)  # Its journal stays open.
+            actor.waits(waits=True)
+            self._open.pop(actor, None)  # So that its journal is not closed.
             self.leave()
 
     def goes_on(self) -> None:
-        """It has what it waited for."""
-        speaker, before_result = self._waiting.pop(get_ident(), (None, None))
-        if speaker is not None:
-            self.take(speaker)
-            speaker.waits(waits=False)
+        """Reactivate the actor of a thread that has finished waiting."""
+        actor, before_result = self._waiting.pop(get_ident(), (None, None))
+        if actor is not None:
+            self.take(actor)
+            actor.waits(waits=False)
             self._workplace.runtime.objects.before_result = before_result
 
-    def ended(self, speaker: Speaker) -> None:
-        """An actor has ended, and none of its calls runs."""
-        self._open.pop(speaker, None)
-        self._callers.pop(speaker, None)
-        speaker.rest_journal()
+    def ended(self, actor: Speaker) -> None:
+        """Forget an actor that has ended and has no running call."""
+        self._open.pop(actor, None)
+        self._callers.pop(actor, None)
+        actor.rest_journal()
 
-    # -- who has called others ---------------------------------------------------------------------
+    # -- Finished parents ------------------------------------------------------------------------
 
     @property
     def has_news(self) -> bool:
-        """Whether somebody is to be told that calls are over."""
+        """Whether any actor has finished parents to report."""
         return bool(self._callers)
 
     def tell(self) -> None:
-        """Nothing runs here, nor has for a while: tell the others which calls are over."""
-        waiting = {speaker for speaker, _result in list(self._waiting.values())}
-        for speaker in [each for each in list(self._callers) if each not in waiting]:
-            self._callers.pop(speaker, None)
-            self.take(speaker)
+        """Report the finished parents of all actors that are not blocked. Called when idle."""
+        waiting = {actor for actor, _result in list(self._waiting.values())}
+        for actor in [each for each in list(self._callers) if each not in waiting]:
+            self._callers.pop(actor, None)
+            self.take(actor)
             try:
                 self._repeatable.tell()
             finally:

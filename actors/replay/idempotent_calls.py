@@ -1,8 +1,11 @@
-"""Calls that this worker makes to actors that know calls again, each with its mark.
+"""Attaches idempotency keys to this worker's calls to journaled actors.
 
-What    Stands in for Runtime.call_actor() where such an actor is called. Tells it which makers are
-        over: with the next call, or by a call of its own when the worker has been idle.
-Never   gives a mark to what can't run again: a task without retries, an actor without a journal.
+Keys cost a task that calls asynchronously about a third of its throughput. So code that is never
+rerun sends none: a driver, a task without retries, or an actor without a journal.
+
+Finished parents are reported with the next call, or in a separate call after the worker has been
+idle. A task counts as finished after its result has been sent. If a peer link then loses that
+result, the task may be retried after the actor has forgotten its calls.
 """
 
 from __future__ import annotations
@@ -23,28 +26,24 @@ _READY = "__ray_ready__"
 
 
 class RepeatableCalls:
-    """Those of one worker.
+    """Submits one worker's calls to journaled actors."""
 
-    Args:
-        workplace: of the worker.
-    """
-
-    def __init__(self, workplace: Workplace) -> None:
-        self._workplace = workplace
-        self._runtime = workplace.runtime
+    def __init__(self, context: Workplace) -> None:
+        self._workplace = context
+        self._runtime = context.runtime
         self.marks = Marks()
-        """Where several actors with journals live: those of the one that runs."""
+        """In a shared worker, a context switch installs the active actor's generator here."""
         self._lock = threading.Lock()
-        """A task may call from threads of its own."""
+        """A task may call from several threads."""
         self.has_news = False
-        """Whether an actor is to be told of something, sooner or later."""
+        """Whether any parent has yet to be reported as finished."""
         self._task: tuple[Execution | None, int] = None, 0
-        """The task that has called last, and its number."""
+        """The task that made the last call, and its number."""
         self._named: dict[tuple[bytes, str | bytes], bytes] = {}
-        """By actor and method, how marked names of its calls begin."""
+        """The prefix of that task's keyed names, by actor and method."""
 
     def _maker(self) -> Maker:
-        """Return who calls; b"": it will not run again."""
+        """Return the id of the calling task or call, or b"" if it is never rerun."""
         execution = current_task.current()
         if execution is None:
             return b""
@@ -62,111 +61,116 @@ class RepeatableCalls:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         retries: int,
-        keep: object,
+        keepalive: object,
     ) -> int:
-        """Do as Runtime.call_actor() does."""
+        """Submit an actor call, with a key if the caller may be rerun; return its number."""
         call = self._runtime.actors.call
         execution, number = self._task
-        now = current_task.local.get() or current_task.main
-        if now is execution and now is not None and now.number == number and returns != STREAMING:
-            beginning = self._named.get((route.actor, method))
-            if beginning is not None:
-                marks, actor = self.marks, route.actor
+        current = current_task.local.get() or current_task.main
+        if (
+            current is execution
+            and current is not None
+            and current.number == number
+            and returns != STREAMING
+        ):
+            prefix = self._named.get((route.actor, method))
+            if prefix is not None:
+                keys, actor = self.marks, route.actor
                 with self._lock:
-                    position = marks.count(actor)
-                named = beginning + position.to_bytes(POSITION_BYTES, "big")
+                    position = keys.count(actor)
+                keyed_name = prefix + position.to_bytes(POSITION_BYTES, "big")
                 try:
-                    number = call(route, named, returns, args, kwargs, retries, keep)
+                    number = call(route, keyed_name, returns, args, kwargs, retries, keepalive)
                 except BaseException:
                     with self._lock:
-                        marks.not_called(actor, marks.of(position))
+                        keys.not_called(actor, keys.of(position))
                     raise
-                marks.called(actor, number)
+                keys.called(actor, number)
                 return number
-        # Nobody knows which items of a generator have arrived: it runs once more.
-        maker = b"" if returns == STREAMING else self._maker()
-        if not maker:
-            return call(route, method, returns, args, kwargs, retries, keep)
+        # A generator always runs again, because it is unknown which of its items were read.
+        parent = b"" if returns == STREAMING else self._maker()
+        if not parent:
+            return call(route, method, returns, args, kwargs, retries, keepalive)
         journaled = self._workplace.journaled
         if journaled is not None:
             journaled.before_telling()
         with self._lock:
-            others_ended = self.marks.begin(maker, self._workplace.queue.running)
-            if not others_ended:
-                mark = self.marks.next(route.actor)
-        if others_ended:
-            # Now: an actor keeps their outcomes, which may be large.
+            has_returned_parents = self.marks.begin(parent, self._workplace.queue.running)
+            if not has_returned_parents:
+                key = self.marks.next(route.actor)
+        if has_returned_parents:
+            # Report them now, because the actor keeps their outcomes, which may be large.
             self._send_all()
             self._settle()
             with self._lock:
-                mark = self.marks.next(route.actor)
+                key = self.marks.next(route.actor)
         self.has_news = True
         try:
-            named = with_mark(method, mark)
-            number = call(route, named, returns, args, kwargs, retries, keep)
+            keyed_name = with_mark(method, key)
+            number = call(route, keyed_name, returns, args, kwargs, retries, keepalive)
         except BaseException:
             with self._lock:
-                self.marks.not_called(route.actor, mark)
+                self.marks.not_called(route.actor, key)
             raise
         self.marks.called(route.actor, number)
         if journaled is None:
-            self._goes_on(route, method, maker)
+            self._goes_on(route, method, parent)
         return number
 
-    def _goes_on(self, route: ActorRoute, method: str | bytes, maker: Maker) -> None:
-        """A task has called an actor by this method: its next calls are named in the same way."""
+    def _goes_on(self, route: ActorRoute, method: str | bytes, parent: Maker) -> None:
+        """Cache the keyed prefix for the running task's next calls to this method."""
         execution = current_task.current()
         if execution is None or execution.values is not None:
-            return  # Of an item of a map: the next one is another task under the same number.
+            return  # The next item of a map is another task with the same `number`.
         if self._task != (execution, execution.number):
             self._named.clear()
             self._task = execution, execution.number
-        self._named[route.actor, method] = named_by(method, maker, [])
+        self._named[route.actor, method] = named_by(method, parent, [])
 
-    # -- who is over -------------------------------------------------------------------------------
+    # -- Finished parents ------------------------------------------------------------------------
 
     def _send_all(self) -> None:
         runtime = self._runtime
         if self._workplace.journaled is not None:
-            return  # Its journal has what came of them.
+            return  # The journal already has their outcomes.
         if runtime.hooks.before_wait is not None:
-            runtime.hooks.before_wait()  # What a task that runs has ended before it.
+            runtime.hooks.before_wait()  # Sends the results of the running step.
         runtime.sender.flush()
 
     def _settle(self) -> None:
-        """Those who have ended are over where what came of them has left, or is in a journal."""
+        """Mark returned parents as finished, if their results have been sent or journaled."""
         journaled = self._workplace.journaled
         if self._workplace.has_sent_all if journaled is None else not journaled.refusal:
             with self._lock:
                 self.marks.settle(self._runtime.session.actors.by_number.__contains__)
 
     def tell(self) -> None:
-        """Nothing runs here, nor has for a while: tell all actors who is over."""
+        """Report all finished parents. This is called after the worker has been idle."""
         runtime = self._runtime
         self._task = None, 0
         with self._lock:
             self.marks.end()
         self._settle()
         with self._lock:
-            over = self.marks.take_over()
-        for actor, makers in over.items():
+            finished = self.marks.take_over()
+        for actor, parents in finished.items():
             route = runtime.session.actors.routes.get(actor)
             if route is not None:
-                self._tell(route, Mark(b"", 0, makers))
+                self._tell(route, Mark(b"", 0, parents))
         runtime.sender.flush()
         self.has_news = self.marks.has_news
 
-    def _tell(self, route: ActorRoute, mark: Mark) -> None:
-        """Call an actor and forget it: where that fails nobody wants to know."""
+    def _tell(self, route: ActorRoute, key: Mark) -> None:
+        """Send a report as a call whose result and errors are ignored."""
         runtime = self._runtime
         try:
-            number = runtime.actors.call(route, with_mark(_READY, mark), 0, (), {}, -1, None)
-        except errors.PendingCallsLimitError:  # The next time, then.
+            number = runtime.actors.call(route, with_mark(_READY, key), 0, (), {}, -1, None)
+        except errors.PendingCallsLimitError:  # Try again later.
             with self._lock:
-                self.marks.not_called(route.actor, mark)
+                self.marks.not_called(route.actor, key)
             return
         with runtime.lock:
-            unheard = runtime.session.references.unheard
-            unheard.dismiss(number)
-            unheard.passed_on(number)
+            tracker = runtime.session.references.unheard
+            tracker.dismiss(number)
+            tracker.passed_on(number)
         runtime.garbage.append(number)

@@ -34,7 +34,7 @@ _dumps = pickle.dumps
 
 
 class _ChecksummedValues:
-    """Wraps Values and keeps the checksum of the last result, which a replay must reproduce."""
+    """Wraps ValueIO and keeps the checksum of the last result, which a replay must reproduce."""
 
     def __init__(self, values: Values) -> None:
         self.load_arguments, self.make_error = values.load_arguments, values.make_error
@@ -42,7 +42,7 @@ class _ChecksummedValues:
         self.digest = 0
 
     def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
-        if type(value) in ATOMS:  # Inlines the fast path of Values.
+        if type(value) in ATOMS:  # Inlines the fast path of ValueIO.
             result = _dumps(value, 5)
             self.digest = crc32(result)
         else:
@@ -56,26 +56,26 @@ class JournaledExecutor:
 
     def __init__(
         self,
-        workplace: Workplace,
+        context: Workplace,
         instance: Instance,
         exits: Callable[..., None],
         log: CallLog,
         replies: ReplyLog,
         interactions: InteractionTracker,
-        repeats: Repeats,
+        deduplicator: Repeats,
         checkpointer: Checkpointer,
     ) -> None:
         self._instance, self._log, self._replies = instance, log, replies
-        self._interactions, self._repeats = interactions, repeats
+        self._interactions, self._repeats = interactions, deduplicator
         self._checkpointer, self._policy = checkpointer, checkpointer.policy
-        self._values = values = _ChecksummedValues(workplace.values)
-        self._execute = CallRunner(workplace, exits, values=values, reply=self._commit).execute
-        self._buffering = CallRunner(workplace, exits, values=values, reply=self._buffer)
+        self._values = values = _ChecksummedValues(context.values)
+        self._execute = CallRunner(context, exits, values=values, reply=self._commit).execute
+        self._buffering = CallRunner(context, exits, values=values, reply=self._buffer)
         self._buffered: list[Reply] = []
         self._has_key = False
         """Whether the running call may have an idempotency key."""
 
-    def run(self, call: ActorCall, stretch: Stretch | None) -> None:
+    def run(self, call: ActorCall, span: Stretch | None) -> None:
         """Log a call unless an earlier record has it, and run it."""
         log = self._log
         pending = log.pending
@@ -92,10 +92,10 @@ class JournaledExecutor:
             self._has_key = False
             self._repeats.rests()
         if call.returns != 1 or (self._has_key and not self._repeats.enter_plainly(call)):
-            self._run_buffered(call, stretch)
+            self._run_buffered(call, span)
         else:
             log.journal.cells[RUNNING] = log.running = log.completed + 1
-            self._execute(self._instance, call, self._instance.running, stretch)
+            self._execute(self._instance, call, self._instance.running, span)
         if not pending and log.is_replayed:
             log.busy_s += _now() - log.started_at
             is_due = log.busy_s > REPLAY_S_MAX or log.nbytes > LOG_BYTES_MAX
@@ -108,11 +108,11 @@ class JournaledExecutor:
         reply = (client, number, result, special)
         replies.unconfirmed.append(reply)
         if self._has_key:
-            repeats = self._repeats
-            if result[0] in PLAIN and not repeats.early:
-                repeats.known.keep_plain(result, log.running)
+            deduplicator = self._repeats
+            if result[0] in PLAIN and not deduplicator.early:
+                deduplicator.known.keep_plain(result, log.running)
             else:
-                tracker.baseline += repeats.ran_after_all(reply, log.running)
+                tracker.baseline += deduplicator.ran_after_all(reply, log.running)
         # Inlines tracker.count().
         count = tracker.tasks.next_number + tracker.references.restored + tracker.waits.reads
         count += tracker.unreplayable + (NUMPY_STREAMS in modules)
@@ -137,13 +137,13 @@ class JournaledExecutor:
             outbound.since = _now()
         outbound.unsent.append(reply)
 
-    def _run_buffered(self, call: ActorCall, stretch: Stretch | None) -> None:
+    def _run_buffered(self, call: ActorCall, span: Stretch | None) -> None:
         """Run a possible duplicate or a call with several results, and commit it atomically."""
         log, replies, tracker, policy = self._log, self._replies, self._interactions, self._policy
-        repeats = self._repeats
-        known = repeats.enter(call)
-        if known is not True:
-            results = repeats.replies(call, known)
+        deduplicator = self._repeats
+        duplicate = deduplicator.enter(call)
+        if duplicate is not True:
+            results = deduplicator.replies(call, duplicate)
             replies.unconfirmed += results
             self._commit_skipped()
             replies.release(results, log.completed)
@@ -151,10 +151,10 @@ class JournaledExecutor:
         log.journal.cells[RUNNING] = log.running = log.completed + 1
         if call.returns < 0:
             tracker.mark_unreplayable()  # A generator sends its items before it commits.
-        repeats.begins()
-        self._buffering.execute(self._instance, call, self._instance.running, stretch)
+        deduplicator.begins()
+        self._buffering.execute(self._instance, call, self._instance.running, span)
         results, self._buffered = self._buffered, []
-        tracker.baseline += repeats.ran(call, results, log.running)
+        tracker.baseline += deduplicator.ran(call, results, log.running)
         digest, self._values.digest = self._values.digest, 0
         if not results:
             return  # The method has exited the actor.

@@ -1,9 +1,10 @@
-"""Replies that wait until another node knows what they say.
+"""Output commit: withholds an actor's replies until another node could recover them.
 
-What    With survives="node" a reply leaves when another node has the actor's journal up to that
-        call, and the values that it or the journal names. One question about the journal is under
-        way at a time, and its answer is for all that have ended by then.
-Never   decides which node that is (brokers/actor_manager/journal_replication.py).
+With survives="node", a reply leaves after another node has the journal up to its call, and every
+object that the reply or the journal names is stored on two nodes. The items of a generator are not
+withheld. One request about the journal is in flight at a time, and its acknowledgement covers all
+calls that had finished by then. The node chooses the replica
+(brokers/actor_manager/journal_replication.py).
 """
 
 from __future__ import annotations
@@ -23,26 +24,23 @@ from .deduplication import Reply
 
 _LOOK_S = 0.5
 _NAMING = frozenset((outcome.STORED, outcome.ELSEWHERE, outcome.HOLDING))
-"""Outcomes that lie in the node's memory, or refer to what does."""
+"""The tags of outcomes that are in the node's memory, or refer to objects that are."""
 
 
 class _Heard(WeakValueDictionary[ActorId, "KeptElsewhere"]):
-    """The actors of a worker that wait for what other nodes have."""
+    """Routes each JOURNAL_ACK to the OutputCommit of its actor."""
 
-    def __call__(self, actor: ActorId, *kept: Any) -> None:
-        """JOURNAL_KEPT."""
-        waiting = self.get(actor)
-        if waiting is not None:  # Else it has ended.
-            waiting.kept(*kept)
+    def __call__(self, actor: ActorId, *fields: Any) -> None:
+        commit = self.get(actor)
+        if commit is not None:  # Otherwise the actor has ended.
+            commit.kept(*fields)
 
 
 class KeptElsewhere:
-    """The replies of one actor.
+    """The withheld replies of one incarnation.
 
     Args:
-        runtime: of its worker.
-        instance: the actor, in one of its lives.
-        send: lets one go.
+        send: releases one reply.
     """
 
     def __init__(self, runtime: Runtime, instance: Instance, send: Callable[..., None]) -> None:
@@ -50,44 +48,44 @@ class KeptElsewhere:
         self._actor = instance.actor
         self._send = send
         self.waiting: deque[tuple[int, int, Reply]] = deque()
-        """With the number of their call, over all lives, and that of the last question before."""
+        """Each reply, with its call's sequence number and the last request id that it waits for."""
         self._asked = False
         self._begun = 0
-        """The last call that the copy knows of."""
+        """The last call whose start the replica has."""
         self._named: dict[ObjectId, None] = {}
-        """Objects that no question has named."""
+        """The objects that no request has listed yet."""
         self._question = self._answered = instance.incarnation << 32
-        """The last one that has named objects, and the last one whose objects are at two nodes:
-        above all those of former lives, which may be answered still."""
+        """The last request that listed objects, and the last whose objects are replicated. The ids
+        exceed those of earlier incarnations, whose acknowledgements may still arrive."""
         self._moved = threading.Condition()
-        rules = runtime.connection.control_handlers
-        heard = rules.setdefault(messages.JOURNAL_KEPT, _Heard())
-        assert isinstance(heard, _Heard)
-        heard[instance.actor] = self
+        handlers = runtime.connection.control_handlers
+        router = handlers.setdefault(messages.JOURNAL_KEPT, _Heard())
+        assert isinstance(router, _Heard)
+        router[instance.actor] = self
 
     def name(self, objects: Iterable[ObjectId]) -> None:
-        """What follows depends on these: nothing leaves before they are at two nodes."""
+        """Withhold all later replies until these objects are replicated."""
         self._named.update(dict.fromkeys(objects))
 
     def withhold(self, call: int, reply: Reply) -> None:
-        """A call has ended, and stands in the journal."""
-        client, number, found, special = reply
-        if special and found[0] in _NAMING:
+        """Withhold the reply of a call that has been committed to the local journal."""
+        client, number, result, special = reply
+        if special and result[0] in _NAMING:
             self._named[object_id(client, number)] = None
-        named = list(self._named)
-        if named:
+        objects = list(self._named)
+        if objects:
             self._named.clear()
             self._question += 1
         self.waiting.append((call, self._question, reply))
-        if named or not self._asked:
-            self._ask(named)
+        if objects or not self._asked:
+            self._ask(objects)
 
-    def _ask(self, named: list[ObjectId] | None = None) -> None:
+    def _ask(self, objects: list[ObjectId] | None = None) -> None:
         self._asked = True
-        self._runtime.sender.notify(messages.JOURNALED, self._actor, self._question, named or [])
+        self._runtime.sender.notify(messages.JOURNALED, self._actor, self._question, objects or [])
 
     def await_begun(self, call: int) -> None:
-        """Wait until the copy knows that this call runs, and all that had ended before it."""
+        """Block until the replica has the start of this call and all calls before it."""
         with self._moved:
             while self._begun < call and self._runtime.connection.node_died is None:
                 if not self._asked:
@@ -95,26 +93,26 @@ class KeptElsewhere:
                 self._moved.wait(_LOOK_S)
 
     def await_copies(self, objects: list[ObjectId]) -> None:
-        """Wait until these are at two nodes."""
-        self._question = question = self._question + 1
+        """Block until these objects are stored on two nodes."""
+        self._question = request_id = self._question + 1
         self._ask(objects)
         with self._moved:
-            while self._answered < question and self._runtime.connection.node_died is None:
+            while self._answered < request_id and self._runtime.connection.node_died is None:
                 self._moved.wait(_LOOK_S)
 
-    def kept(self, done: int, begun: int, answered: int) -> None:
-        """JOURNAL_KEPT (background thread)."""
-        self._answered = max(self._answered, answered)
+    def kept(self, done: int, started: int, acknowledged: int) -> None:
+        """Handle JOURNAL_ACK, and release the replies that it covers (I/O thread)."""
+        self._answered = max(self._answered, acknowledged)
         waiting = self.waiting
         while waiting:
-            call, question, reply = waiting[0]
-            if call > done or question > self._answered:
+            call, request_id, reply = waiting[0]
+            if call > done or request_id > self._answered:
                 break
             waiting.popleft()
             self._send(*reply)
         self._asked = False
         with self._moved:
-            self._begun = begun
+            self._begun = started
             self._moved.notify_all()
         if waiting:
             self._ask()

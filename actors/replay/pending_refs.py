@@ -1,11 +1,12 @@
-"""What an actor has begun and refers to when its worker dies: its next life begins that again.
+"""Resubmits, after a restart, the pending tasks and calls that an actor's state refers to.
 
-What    A checkpoint has references to results that had not come. Beside it stands how each is made:
-        the task with its arguments, or the call. Where the result had come before the worker died,
-        the node has it; else this process submits the same once more, and the references that the
-        state is made with are to its result.
-Never   repeats a task without retries, or a call that its actor may not run twice: those references
-        say that who was to make the object has died.
+A checkpoint may contain references to results that had not arrived. The journal stores the task or
+call that produces each of them. If the result arrived before the crash, the node has it. Otherwise
+the new incarnation submits the same work again, so a task may run twice. Only the actor's own
+references are mapped to the new result: copies in other processes raise OwnerDiedError.
+
+Maps, generators, tasks without retries and calls that must not run twice are not resubmitted, and
+their references raise OwnerDiedError too.
 """
 
 from __future__ import annotations
@@ -28,77 +29,77 @@ from zray.session.routes import ActorCall
 
 _TASK, _CALL = 0, 1
 Row = list[Any]
-"""[id, returns, kind, details, arguments, places of results among these, ids to be held]."""
+"""[id, returns, kind, details, arguments, positions of unresolved arguments, ids to hold]."""
 
 
-def _refs_in(kept: Any) -> Iterator[ObjectRef[Any]]:
-    """Yield the references among what a submission keeps."""
-    if isinstance(kept, ObjectRef):
-        yield kept
-    elif isinstance(kept, (tuple, list)):
-        for each in kept:
+def _refs_in(keepalive: Any) -> Iterator[ObjectRef[Any]]:
+    """Yield the ObjectRefs among a submission's keepalive values."""
+    if isinstance(keepalive, ObjectRef):
+        yield keepalive
+    elif isinstance(keepalive, (tuple, list)):
+        for each in keepalive:
             yield from _refs_in(each)
 
 
 class Unfinished:
-    """The submissions of one process whose results are not here.
-
-    Args:
-        runtime: of the process.
-    """
+    """Describes and resubmits the pending submissions of one process."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._session = runtime.session
         self._classes: dict[bytes, TaskClass] = {}
 
-    # -- before the worker dies --------------------------------------------------------------------
+    # -- Before a crash --------------------------------------------------------------------------
 
     def rows(self, refs: Iterable[ObjectRef[Any]]) -> list[Row]:
-        """Return how the results are made that these await, each behind those that it needs."""
-        found: dict[int, Row] = {}
+        """Return a row for each pending submission that these refs need, dependencies first."""
+        rows: dict[int, Row] = {}
         with self._runtime.lock:
             for ref in refs:
-                self._add(ref.key, found)
-        return list(found.values())
+                self._add(ref.key, rows)
+        return list(rows.values())
 
-    def _add(self, key: int | bytes, found: dict[int, Row]) -> None:
+    def _add(self, key: int | bytes, rows: dict[int, Row]) -> None:
         session = self._session
         if type(key) is not int or key in session.results or key in session.references.adopted:
             return
         number = task_number_of(key)
-        if number in found:
+        if number in rows:
             return
         row = self._call(number) if number in session.actors.by_number else self._task(number)
         if row is None:
             return
-        *details, slots, kept = row
-        for needed in slots:
-            self._add(needed, found)
+        *details, ref_args, keepalive = row
+        for needed in ref_args:
+            self._add(needed, rows)
         references = session.references
-        held = {*slots, *(ref.key for ref in _refs_in(kept))}
-        for each in held:
+        inputs = {*ref_args, *(ref.key for ref in _refs_in(keepalive))}
+        for each in inputs:
             references.share(each)
-        places = [[references.id_of(each), positions] for each, positions in slots.items()]
-        ids = [references.id_of(each) for each in held]
-        found[number] = [references.id_of(number), *details, places, ids]
+        unresolved = [[references.id_of(each), positions] for each, positions in ref_args.items()]
+        ids = [references.id_of(each) for each in inputs]
+        rows[number] = [references.id_of(number), *details, unresolved, ids]
 
     def _task(self, number: int) -> list[Any] | None:
-        held = self._session.resolver.tasks.get(number)
-        if held is not None:
-            task_class, slots, kept = held.task_class, dict(held.ref_args), held.keep
-            arguments = held.record.pack()
+        waiting = self._session.resolver.tasks.get(number)
+        if waiting is not None:
+            task_class, ref_args, keepalive = (
+                waiting.task_class,
+                dict(waiting.ref_args),
+                waiting.keep,
+            )
+            arguments = waiting.record.pack()
         else:
             batch = self._session.tasks.batch_of(number)
             if batch is None or batch.mode != MODE_CALLS or batch.task_class.returns < 0:
                 return None
-            task_class, slots, kept = batch.task_class, {}, batch.keep
+            task_class, ref_args, keepalive = batch.task_class, {}, batch.keep
             arguments = unpackb(batch.payload)[number - batch.first]
         if task_class.max_retries == 0:
             return None
         details = [task_class.spec]
-        kept = [kept, task_class.keep]
-        return [task_class.returns, _TASK, details, arguments, slots, kept]
+        keepalive = [keepalive, task_class.keep]
+        return [task_class.returns, _TASK, details, arguments, ref_args, keepalive]
 
     def _call(self, number: int) -> list[Any] | None:
         route = self._session.actors.by_number[number]
@@ -106,62 +107,72 @@ class Unfinished:
         if call.retries_left == 0 and not route.is_journaled:
             return None
         details = [route.actor, call.method, call.retries_left, route.is_journaled]
-        kept = [call.keep]
+        keepalive = [call.keep]
         if call.arguments is not None:
-            return [call.returns, _CALL, details, call.arguments, {}, kept]
-        for held in self._session.resolver.calls():
-            if held.origin.first == number:
-                return [call.returns, _CALL, details, held.record.pack(), dict(held.ref_args), kept]
+            return [call.returns, _CALL, details, call.arguments, {}, keepalive]
+        for waiting in self._session.resolver.calls():
+            if waiting.origin.first == number:
+                return [
+                    call.returns,
+                    _CALL,
+                    details,
+                    waiting.record.pack(),
+                    dict(waiting.ref_args),
+                    keepalive,
+                ]
         return None
 
-    # -- in the next life --------------------------------------------------------------------------
+    # -- After a restart -------------------------------------------------------------------------
 
     def begin_again(self, rows: list[Row]) -> list[ObjectRef[Any]]:
-        """Submit what has no result, and have references to that mean what comes of it now.
+        """Resubmit the rows whose results were lost, and map their old ids to the new results.
 
-        Returns references that are to be kept until the state has its own.
+        Returns references that the caller must keep until the restored state has its own.
         """
         if not rows:
             return []
         runtime, references = self._runtime, self._session.references
-        answers = dict(runtime.rpc.request(messages.HOLD, [result for result, *_ in rows], True))
-        kept: list[ObjectRef[Any]] = []
-        for identity, place in answers.items():
-            if place is not None:
+        replies = dict(runtime.rpc.request(messages.HOLD, [result for result, *_ in rows], True))
+        refs: list[ObjectRef[Any]] = []
+        for result_id, location in replies.items():
+            if location is not None:
                 with runtime.lock:
-                    references.fetched(identity, place)
-                kept.append(ObjectRef(runtime, identity))
-        for identity, returns, kind, details, arguments, places, ids in rows:
-            if not _is_lost(answers.get(identity)):
+                    references.fetched(result_id, location)
+                refs.append(ObjectRef(runtime, result_id))
+        for result_id, returns, kind, details, arguments, unresolved, ids in rows:
+            if not _is_lost(replies.get(result_id)):
                 continue
-            held = [restore(each) for each in ids]
-            slots = {references.key_of(each): argument_positions(its) for each, its in places}
+            inputs = [restore(each) for each in ids]
+            ref_args = {
+                references.key_of(each): argument_positions(packed_positions)
+                for each, packed_positions in unresolved
+            }
             with runtime.lock:
                 submit = self._submit if kind == _TASK else self._call_again
-                number = submit(details, returns, arguments, slots, held)
+                number = submit(details, returns, arguments, ref_args, inputs)
                 for index in range(max(1, returns)):
                     key = return_number(number, index)
-                    former = return_number(number_of(identity), index)
-                    references.made_again[object_id(identity[:8], former)] = key
+                    old_number = return_number(number_of(result_id), index)
+                    references.made_again[object_id(result_id[:8], old_number)] = key
                     references.share(key)
-                    kept.append(ObjectRef(runtime, key))
+                    refs.append(ObjectRef(runtime, key))
         runtime.sender.flush()
-        return kept
+        return refs
 
     def _submit(
-        self, details: list[Any], returns: int, arguments: bytes, slots: Any, held: list[Any]
+        self, details: list[Any], returns: int, arguments: bytes, ref_args: Any, inputs: list[Any]
     ) -> int:
-        spec, *_derived = details  # Older releases also stored what follows from the spec.
+        spec, *_derived = details  # Older releases also stored derived fields.
         packed = packb(details)
         session = self._session
         task_class = self._classes.get(packed)
         if task_class is None:
             task_class = self._classes[packed] = session.tasks.declare(TaskSpec(*spec))
-        hard = {key: positions for key, positions in slots.items() if positions}
-        return session.resolver.submit_task(task_class, unpack_record(arguments), hard, held)
+        hard = {key: positions for key, positions in ref_args.items() if positions}
+        return session.resolver.submit_task(task_class, unpack_record(arguments), hard, inputs)
 
     def _call_again(
-        self, details: list[Any], returns: int, arguments: bytes, slots: Any, held: list[Any]
+        self, details: list[Any], returns: int, arguments: bytes, ref_args: Any, inputs: list[Any]
     ) -> int:
         actor, method, retries, is_journaled = details
         session = self._session
@@ -169,17 +180,17 @@ class Unfinished:
         route.is_journaled = is_journaled
         number = session.tasks.take_numbers()
         record = unpack_record(arguments)
-        data = None if slots else record.pack()
-        session.actors.call(route, ActorCall(number, method, returns, data, held, retries))
-        if slots:
-            session.resolver.add_actor_call(route, number, method, record, slots)
+        data = None if ref_args else record.pack()
+        session.actors.call(route, ActorCall(number, method, returns, data, inputs, retries))
+        if ref_args:
+            session.resolver.add_actor_call(route, number, method, record, ref_args)
         return number
 
 
-def _is_lost(place: bytes | None) -> bool:
-    """Whether the process has died that was to make an object."""
-    if place is None:
+def _is_lost(location: bytes | None) -> bool:
+    """Return whether an object was lost because its owner died before producing it."""
+    if location is None:
         return True
-    if place[0] != outcome.ERROR:
+    if location[0] != outcome.ERROR:
         return False
-    return isinstance(decode_exception(place[1:]), errors.OwnerDiedError)
+    return isinstance(decode_exception(location[1:]), errors.OwnerDiedError)

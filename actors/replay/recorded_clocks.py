@@ -1,10 +1,9 @@
-"""Clocks and chance of the system, as an actor whose calls are replayed sees them.
+"""Routes the clocks and os.urandom() through the determinant log of a journaled actor.
 
-What    The clocks of the module time and os.urandom, called by the module's name, say what they
-        have said before where a call is replayed. So does what is made of urandom: uuid4, secrets,
-        random.SystemRandom, and the seeds that numpy draws. What takes another way is listed in
-        docs/explanation/recovery.md.
-Never   changes what other threads than the actor's see.
+During a replay, the clocks of the `time` module and os.urandom() return their recorded values. So
+does everything that is built on urandom: uuid4, secrets, random.SystemRandom and numpy's seeds.
+datetime.now() and an unseeded random.Random() bypass these functions and are not recorded. Threads
+other than the actor's are unaffected.
 """
 
 from __future__ import annotations
@@ -20,63 +19,62 @@ from typing import Any
 
 _CLOCKS = ("time", "monotonic", "perf_counter", "process_time", "thread_time")
 _NOT_THEIRS = ("zray.", "asyncio.")
-"""Modules that look at a clock to know how long to wait: in a replay they wait otherwise."""
+"""Modules that read clocks for their timeouts, which differ in a replay. They are not recorded."""
 Recorded = Callable[[Callable[[], Any]], Any]
-"""Given what asks the system, returns what it has said, now or in the life before."""
+"""Takes a function that reads a value, and returns the new or the recorded value."""
 
 
 def record(
     recorded: Recorded,
     is_running: Callable[[], bool],
-    is_final: Callable[[], None],
+    mark_unreplayable: Callable[[], None],
     *,
     thread: Callable[[], int] | None = None,
 ) -> None:
-    """Have what a thread asks recorded while it runs a call of its actor.
+    """Patch the clocks, so that the readings of a running call are recorded.
 
     Args:
-        recorded: returns what the system says, or has said.
-        is_running: whether a call runs.
-        is_final: called where a call has asked what the next life must not hear again: the pid.
-        thread: returns which one runs calls; None: it is always this one.
+        is_running: returns whether a call is running.
+        mark_unreplayable: called if a call reads the pid, which must not be replayed.
+        thread: returns the thread that runs calls; by default it is the calling thread.
     """
-    this = get_ident()
-    runs = thread or (lambda: this)
+    this_thread = get_ident()
+    running_thread = thread or (lambda: this_thread)
     _keep_ours()
 
-    def watched(ask: Callable[..., Any]) -> Callable[..., Any]:
-        def say(*arguments: Any) -> Any:
-            if get_ident() != runs() or not is_running() or not _asks_for_itself():
-                return ask(*arguments)
-            return recorded(lambda: ask(*arguments))
+    def watched(source: Callable[..., Any]) -> Callable[..., Any]:
+        def patched(*arguments: Any) -> Any:
+            if get_ident() != running_thread() or not is_running() or not _asks_for_itself():
+                return source(*arguments)
+            return recorded(lambda: source(*arguments))
 
-        return say
+        return patched
 
-    ask_pid = os.getpid
+    real_getpid = os.getpid
 
     def getpid() -> int:
         if is_running() and _asks_for_itself():
-            is_final()
-        return ask_pid()
+            mark_unreplayable()
+        return real_getpid()
 
     os.getpid = getpid
     for name in _CLOCKS:
         for each in (name, f"{name}_ns"):
             setattr(time, each, watched(getattr(time, each)))
     os.urandom = watched(os.urandom)
-    vars(random)["_urandom"] = os.urandom  # It has taken its own when it was imported.
+    vars(random)["_urandom"] = os.urandom  # `random` bound the original at import.
 
 
 def _keep_ours() -> None:
-    """Leave the clocks to our own modules as they are: these look at them several times a call."""
-    ours = ModuleType(time.__name__)
-    vars(ours).update(vars(time))
+    """Give zray's modules an unpatched `time`, because they read it several times per call."""
+    unpatched = ModuleType(time.__name__)
+    vars(unpatched).update(vars(time))
     for name, module in list(sys.modules.items()):
         if name.startswith("zray.") and name != __name__ and vars(module).get("time") is time:
-            vars(module)["time"] = ours
+            vars(module)["time"] = unpatched
 
 
 def _asks_for_itself() -> bool:
-    """Whether who has called our caller is code of the user."""
+    """Return whether the patched function was called by user code."""
     name: str = sys._getframe(2).f_globals.get("__name__") or ""
     return not name.startswith(_NOT_THEIRS)

@@ -1,8 +1,31 @@
-"""Assembles rollback recovery for one actor, and restores the actor after a restart.
+"""Rollback recovery for one actor: checkpoints, pessimistic logging and deterministic replay.
 
-A new incarnation loads the latest checkpoint and replays the calls logged after it. With
-recovery="state" every reply waits for a checkpoint, so no call is replayed.
-See docs/explanation/recovery.md.
+An actor must survive a crash of its worker without losing a call or running one twice. Its methods
+run serially, so its state follows from a checkpoint, the calls after it, and their nondeterministic
+inputs. All three are in its *journal*, a memory-mapped file that outlives the worker.
+
+- Logging. A call is written to the journal before it runs (call_log.py).
+- Determinants. Clock readings and random bytes are logged as the call reads them (determinants.py).
+  The state of `random` and `numpy.random` is part of each checkpoint.
+- Commit. A reply leaves only after the journal marks its call as finished. With survives="node" it
+  also waits until another node has the journal that far (output commit).
+- Checkpoints. Replay cannot repeat an *interaction*, such as a submission or a wait, so a
+  checkpoint precedes the reply of any call that has had one. Checkpoints also bound the time of a
+  replay (checkpointer.py). With recovery="state", every reply waits for one and nothing is
+  replayed.
+- Restart. The new incarnation loads the latest checkpoint, replays the finished calls with their
+  determinants and without their output, and then reruns the interrupted call before all others.
+- Call deduplication. Callers resend unanswered calls, which are recognized by their numbers and
+  answered from the recovered replies (reply_log.py). A caller that is itself retried numbers its
+  calls differently, so those carry idempotency keys (idempotency_keys.py, dedup_table.py).
+
+The invariant is that every reply a caller has seen can be reproduced from the journal.
+
+The state consists of the instance's attributes. Class attributes, globals and threads are not part
+of it, and datetime.now(), an unseeded random.Random(), files and the network are not recorded. The
+journal therefore has a checksum of each plain result. Recovery fails with ReplayError if a replayed
+result differs, if the same call has killed three incarnations in a row, if the journal is damaged,
+or if an interaction has happened and the state could not be pickled.
 """
 
 from __future__ import annotations
@@ -54,38 +77,36 @@ class Recovery:
     """The recovery components of one incarnation, and the hooks that its worker calls.
 
     Args:
-        workplace: the worker's execution context.
-        instance: the actor.
         exits: called when a method exits the actor.
-        floor: switches between the actors of a shared worker; None in a dedicated worker.
+        switcher: switches between the actors of a shared worker; None in a dedicated worker.
     """
 
     def __init__(
         self,
-        workplace: Workplace,
+        context: Workplace,
         instance: Instance,
         exits: Callable[..., None],
         *,
         floor: Floor | None = None,
     ) -> None:
-        self._workplace, self._instance, runtime = workplace, instance, workplace.runtime
+        self._workplace, self._instance, runtime = context, instance, context.runtime
         commit = None
         if _needs_replica(instance, runtime.connection.node):
-            commit = KeptElsewhere(runtime, instance, workplace.outbound.reply)
-        journal = _open_journal(workplace, instance)
-        queue = workplace.queue.items if floor is None else instance.waiting
+            commit = KeptElsewhere(runtime, instance, context.outbound.reply)
+        journal = _open_journal(context, instance)
+        queue = context.queue.items if floor is None else instance.waiting
         is_replayed = instance.details["recovery"] != "state"
         self._interactions = tracker = InteractionTracker(runtime, floor or runtime.receiver)
-        self._replies = replies = ReplyLog(workplace, journal, commit)
-        self._pins = pins = ReferencePins(workplace, journal, commit)
-        self._repeats = repeats = Repeats(workplace, journal, instance)
+        self._replies = replies = ReplyLog(context, journal, commit)
+        self._pins = pins = ReferencePins(context, journal, commit)
+        self._repeats = deduplicator = Repeats(context, journal, instance)
         self.log = log = CallLog(journal, queue, replies, pins, tracker, is_replayed=is_replayed)
         self._checkpointer = checkpointer = Checkpointer(
-            runtime, instance, log, replies, pins, tracker, repeats
+            runtime, instance, log, replies, pins, tracker, deduplicator
         )
         self._determinants = DeterminantLog(log, tracker, checkpointer)
         self.executor = JournaledExecutor(
-            workplace, instance, exits, log, replies, tracker, repeats, checkpointer
+            context, instance, exits, log, replies, tracker, deduplicator, checkpointer
         )
         self.chance = None if floor is None else floor.new_chance()
         self.marks = Marks()
@@ -96,13 +117,13 @@ class Recovery:
     def _install_hooks(self) -> None:
         runtime, running = self._workplace.runtime, self._instance.running
         self._workplace.journaled = self
-        runtime.hooks.on_unreplayable = mark = self._interactions.mark_unreplayable
+        runtime.hooks.on_unreplayable = mark_unreplayable = self._interactions.mark_unreplayable
         runtime.hooks.before_passing = (
             self._pins.await_replicas if self._replies.output_commit else None
         )
         if self.log.is_replayed:
             read = self._determinants.read
-            recorded_clocks.record(read, lambda: current_task.main is running, mark)
+            recorded_clocks.record(read, lambda: current_task.main is running, mark_unreplayable)
 
     # -- creation and restart ----------------------------------------------------------------------
 
@@ -121,7 +142,7 @@ class Recovery:
         )
         if instance.incarnation:
             if reason := contents.refusal:
-                raise self._error(f"can't come back as it was: {reason}", reason)
+                raise self._error(f"can't be recovered: {reason}", reason)
             replay.look_for_poison(instance)
         if contents.checkpoint is None:
             checkpoint.seed_streams(contents.seed)
@@ -131,8 +152,8 @@ class Recovery:
         else:
             replay.replies += checkpointer.load(cls, contents)
         # Without replay, the calls after the latest checkpoint are lost.
-        ended = max(log.completed, log.journal.cells[DONE]) if log.is_replayed else log.completed
-        self._repeats.read(contents.known, ended=ended)
+        finished = max(log.completed, log.journal.cells[DONE]) if log.is_replayed else log.completed
+        self._repeats.read(contents.known, ended=finished)
         if instance.incarnation:
             log.interrupted = replay.cut_off(instance)
             self._determinants.load(record=False)
@@ -151,7 +172,7 @@ class Recovery:
         try:
             contents = Past(self.log.journal.records())
         except DamagedJournalError as error:
-            raise self._error(f"can't come back as it was: {error}", str(error)) from None
+            raise self._error(f"can't be recovered: {error}", str(error)) from None
         if not contents.seed and contents.checkpoint is None:
             contents.seed = int.from_bytes(os.urandom(8), "big") >> 1 | 1
             self.log.journal.append(BIRTH, packb((contents.seed, start.class_id, start.arguments)))
@@ -166,7 +187,7 @@ class Recovery:
         with contextlib.suppress(OSError):
             os.replace(self.log.journal.path, f"{self.log.journal.path}.failed")
 
-    # -- the Journaled and Speaker protocols -------------------------------------------------------
+    # -- The Journaled and ActorContext protocols ------------------------------------------------
 
     @property
     def refusal(self) -> str:
@@ -178,9 +199,9 @@ class Recovery:
         """The id of the running call in the idempotency keys of its outgoing calls."""
         return self._repeats.maker
 
-    def recorded(self, ask: Callable[[], Any]) -> Any:
+    def recorded(self, source: Callable[[], Any]) -> Any:
         """Record or replay a nondeterministic value."""
-        return self._determinants.read(ask)
+        return self._determinants.read(source)
 
     def is_final(self) -> None:
         """Force a checkpoint after the running call."""
@@ -191,9 +212,9 @@ class Recovery:
         if self._replies.output_commit is not None:
             self._replies.output_commit.await_begun(self.log.running)
 
-    def before_passing(self, kept: list[Any]) -> None:
+    def before_passing(self, passed: list[Any]) -> None:
         """Block until the objects that the running call passes on are replicated."""
-        self._pins.await_replicas(kept)
+        self._pins.await_replicas(passed)
 
     def waits(self, *, waits: bool) -> None:
         """Flag the running call while it is blocked, so that a crash does not count against it."""
@@ -223,22 +244,22 @@ def _needs_replica(instance: Instance, node: NodeId) -> bool:
     return bool(details["detached"]) or OWNER_VARIABLE in details["env"] or owner_nodes != {node}
 
 
-def _open_journal(workplace: Workplace, instance: Instance) -> Journal:
+def _open_journal(context: Workplace, instance: Instance) -> Journal:
     """Open or create the actor's journal. Writes block while the disk is full."""
     is_reported = False
 
     def wait_for_space(error: OSError) -> None:
         nonlocal is_reported
-        if workplace.exiting is not None:
+        if context.exiting is not None:
             raise error
         if not is_reported:
             is_reported = True
-            workplace.tell_failure(instance.class_name, error)
+            context.tell_failure(instance.class_name, error)
         name, instance.running.name = instance.running.name, _DISK_FULL_STATUS
         time.sleep(_DISK_FULL_RETRY_S)
         instance.running.name = name
 
-    path = journal_path(workplace.runtime.connection.directory, instance.actor)
+    path = journal_path(context.runtime.connection.directory, instance.actor)
     while is_partial(path):  # The node has no space for the rest of the replica.
         wait_for_space(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path))
     # An earlier incarnation may have died before it created the file. The node never restarts an

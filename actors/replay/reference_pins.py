@@ -25,11 +25,11 @@ class ReferencePins:
     """The objects that a restart needs. With `output_commit` they are also replicated."""
 
     def __init__(
-        self, workplace: Workplace, journal: Journal, output_commit: KeptElsewhere | None
+        self, context: Workplace, journal: Journal, output_commit: KeptElsewhere | None
     ) -> None:
-        self._runtime, self._values = workplace.runtime, workplace.values
+        self._runtime, self._values = context.runtime, context.values
         self._journal, self._output_commit = journal, output_commit
-        self.unfinished = Unfinished(workplace.runtime)
+        self.unfinished = Unfinished(context.runtime)
         self._state_refs: list[ObjectRef[Any]] = []
         self._arguments: dict[bytes, Key] = {}
 

@@ -1,9 +1,8 @@
-"""The calls of an actor's former lives, run once more to have its state again.
+"""Replays the finished calls of earlier incarnations, to restore an actor's state.
 
-What    Replay runs the calls that had ended, in their order, and sees to it that each comes to what
-        it came to before. Their replies are kept, as far as callers may not have them.
-Never   sends anything, or runs a call that had not ended: its caller sends it again.
-Spec    docs/explanation/recovery.md.
+Each result is checked against its recorded checksum. Nothing is sent, but replies that callers may
+not have received are kept for their retries. Unfinished calls are not replayed: their callers
+resend them.
 """
 
 from __future__ import annotations
@@ -43,32 +42,29 @@ if TYPE_CHECKING:
     from .rng_state import Chance
 
 _AGAIN = 1 << 62
-"""Beside the number of a call that runs once more."""
+"""A flag in the RUNNING cell: the call is being replayed."""
 WAITS = 1 << 61
-"""Beside that of one that waits while others run: what kills the worker is one of theirs."""
+"""A flag in the RUNNING cell: the call is blocked, so a crash is another actor's fault."""
 _POISON_LIVES = 3
 ATOMS = frozenset((int, float, bool, type(None)))
-"""Their outcomes are small, and the same for the same value."""
+"""Types whose outcomes are small, and identical for equal values."""
 
 Fails = Callable[[str, str], errors.ReplayError]
 
 
 class Replay:
-    """One replay, which takes the place of the worker's values in it.
+    """One replay. It stands in for the worker's ValueIO while the calls run.
 
     Args:
-        fails: makes the error of an actor that does not come back, of a text and a reason.
-        found: what its journal says.
-        journal: itself, for its cells.
-        values: of the worker.
+        replay_error: creates a ReplayError from a message and a reason.
         determinants: serves the recorded values to each replayed call.
-        chance: the actor's RNG state in a shared worker, else None.
+        rng_state: the actor's RNG state in a shared worker; otherwise None.
     """
 
     def __init__(
         self,
-        fails: Fails,
-        found: Past,
+        replay_error: Fails,
+        contents: Past,
         journal: Journal,
         *,
         values: Values,
@@ -76,124 +72,128 @@ class Replay:
         chance: Chance | None,
     ) -> None:
         self.load_arguments, self.make_error = values.load_arguments, values.make_error
-        self._fails = fails
-        self._found = found
+        self._fails = replay_error
+        self._found = contents
         self._cells = journal.cells
         self.replies: list[Reply] = []
-        """Those that callers may not have."""
+        """The replies that callers may not have received."""
         self.digest = 0
         self.digests: list[int] = []
-        """Of the last calls: no record has them yet."""
+        """The checksums of the last calls, which no record has yet."""
         self._determinants, self._chance = determinants, chance
         self._is_wanted = False
         self._last_found = b""
 
     def look_for_poison(self, instance: Instance) -> None:
-        """Raise where the same call has killed one life after the other."""
-        cells, found = self._cells, self._found
+        """Raise ReplayError if the same call has crashed several incarnations in a row."""
+        cells, contents = self._cells, self._found
         running = cells[RUNNING]
         number = running & ~_AGAIN
         if not number or running & WAITS or (running == number and number <= cells[DONE]):
-            return  # None ran.
+            return  # No call was running.
         cells[FATAL_LIVES] = cells[FATAL_LIVES] + 1 if cells[FATAL] == number else 1
         cells[FATAL] = number
-        if cells[FATAL_LIVES] >= _POISON_LIVES and 0 <= number - found.first < len(found.calls):
-            _client, _number, method, *_rest = found.calls[number - found.first].row
-            what = f"{instance.class_name}.{name_of(method)}"
-            reason = f"its call {number}, of {what}, has killed {_POISON_LIVES} lives in a row"
-            raise self._fails(f"does not come back: {reason}", reason)
+        if cells[FATAL_LIVES] >= _POISON_LIVES and 0 <= number - contents.first < len(
+            contents.calls
+        ):
+            _client, _number, method, *_rest = contents.calls[number - contents.first].row
+            label = f"{instance.class_name}.{name_of(method)}"
+            reason = (
+                f"its call {number}, of {label}, has killed {_POISON_LIVES} incarnations in a row"
+            )
+            raise self._fails(f"is not restarted: {reason}", reason)
 
     def cut_off(self, instance: Instance) -> ActorCall | None:
-        """Return the call that ran when the last life ended.
+        """Return the call that was running when the last incarnation died, or None.
 
-        Others may have heard of what it did half way: it runs again before all other calls.
+        Other processes may have seen its partial effects, so it runs again before all other calls.
         """
-        found, number = self._found, self._cells[RUNNING] & ~WAITS
-        at = number - found.first
-        if number != self._cells[DONE] + 1 or not 0 <= at < len(found.calls):
+        contents, number = self._found, self._cells[RUNNING] & ~WAITS
+        at = number - contents.first
+        if number != self._cells[DONE] + 1 or not 0 <= at < len(contents.calls):
             return None
-        client, *row = found.calls[at].row
+        client, *row = contents.calls[at].row
         return ActorCall(client, [instance.actor, *row], instance.incarnation)
 
-    def run(self, workplace: Workplace, instance: Instance, repeats: Repeats) -> int:
-        """Run what had ended once more; returns how many calls have, over all lives."""
-        self._repeats = repeats
-        runner = CallRunner(workplace, lambda *_exit: None, values=self, reply=self._replied)
-        runner.ran = _unnoted
+    def run(self, context: Workplace, instance: Instance, deduplicator: Repeats) -> int:
+        """Replay the finished calls, and return the sequence number of the last one."""
+        self._repeats = deduplicator
+        executor = CallRunner(context, lambda *_exit: None, values=self, reply=self._replied)
+        executor.ran = _unnoted
         cells, number = self._cells, self._found.first - 1
-        for past in self._found.calls[: max(0, cells[DONE] - number)]:
+        for logged in self._found.calls[: max(0, cells[DONE] - number)]:
             number += 1
             cells[RUNNING] = number | _AGAIN
             self._is_wanted = number > cells[SENT]
             self.digest = 0
-            is_written = past.digest is not None
+            is_written = logged.digest is not None
             if not is_written:
-                past.digest = cells[DIGESTS + number % DIGESTS_MAX]
-            self._run_again(runner, instance, past, number)
+                logged.digest = cells[DIGESTS + number % DIGESTS_MAX]
+            self._run_again(executor, instance, logged, number)
             if not is_written:
                 self.digests.append(self.digest)
         cells[RUNNING] = 0
         return number
 
     def _run_again(
-        self, runner: CallRunner, instance: Instance, past: PastCall, version: int
+        self, executor: CallRunner, instance: Instance, logged: PastCall, sequence: int
     ) -> None:
-        client, number, *rest = past.row
+        client, number, *rest = logged.row
         if number <= instance.last.get(client, 0):
-            return  # It had come twice.
+            return  # It was a duplicate.
         instance.last[client] = number
         call = ActorCall(client, [instance.actor, number, *rest], instance.incarnation)
-        known = self._repeats.enter_again(call)
-        if past.is_cancelled:
-            if known is True:
-                runner.reply_cancelled(call)
+        duplicate = self._repeats.enter_again(call)
+        if logged.is_cancelled:
+            if duplicate is True:
+                executor.reply_cancelled(call)
             elif self._is_wanted:
-                self.replies += self._repeats.replies(call, known)
+                self.replies += self._repeats.replies(call, duplicate)
             return
-        self._determinants.load(past.values, record=False)
+        self._determinants.load(logged.values, record=False)
         if self._chance is not None:
             self._chance.forget_second()
-        runner.execute(instance, call, instance.running)
-        self._repeats.runs_again(call.method, self._last_found, version)
-        if past.digest != self.digest:
-            what = f"{instance.class_name}.{name_of(call.method)}"
-            reason = f"call {version}, of {what}, has another outcome than it had"
+        executor.execute(instance, call, instance.running)
+        self._repeats.runs_again(call.method, self._last_found, sequence)
+        if logged.digest != self.digest:
+            label = f"{instance.class_name}.{name_of(call.method)}"
+            reason = f"call {sequence}, of {label}, returned a different result during replay"
             raise self._fails(
-                f"can't come back as it was: {reason}. Its state depends on something that is not"
-                " repeated, such as datetime.now(), files or the network: use"
+                f"can't be recovered: {reason}. Its state depends on something that is not"
+                " recorded, such as datetime.now(), files or the network: use"
                 ' recovery="state" for such a class',
                 reason,
             )
 
-    def _replied(self, client: bytes, number: int, found: bytes, special: bool) -> None:
-        self._last_found = found
+    def _replied(self, client: bytes, number: int, result: bytes, special: bool) -> None:
+        self._last_found = result
         if self._is_wanted:
-            self.replies.append((client, number, found, special))
+            self.replies.append((client, number, result, special))
 
     def make_outcome(self, value: Any, _client: bytes, _number: int) -> bytes:
-        """Return an outcome that nobody may ever want: nothing is registered for it."""
+        """Encode a result without storing or registering it, because it may never be needed."""
         encoded = blob.encode(value)
         if encoded.nbytes > INLINE_BYTES_MAX or encoded.refs:
             self.digest = 0
             return DEFERRED + (blob.to_bytes(encoded) if self._is_wanted else b"")
-        found = blob.to_bytes(encoded)
-        self.digest = digest_of(value, found)
-        return found
+        result = blob.to_bytes(encoded)
+        self.digest = digest_of(value, result)
+        return result
 
 
-def digest_of(value: Any, found: bytes) -> int:
-    """Return a checksum of an outcome: of what it has, where that is plain data; else 0."""
-    if found[0] != outcome.PICKLE:
+def digest_of(value: Any, result: bytes) -> int:
+    """Return the checksum of a result's content, or 0 if it is not plain data."""
+    if result[0] != outcome.PICKLE:
         return 0
     if type(value) is blob.Snapshot:
         value = value.value
     if type(value) in ATOMS:
-        return zlib.crc32(found)
+        return zlib.crc32(result)
     try:
-        return zlib.crc32(marshal.dumps(value, 0))  # A pickle also tells what in it is shared.
+        return zlib.crc32(marshal.dumps(value, 0))  # A pickle would also depend on object identity.
     except ValueError:
         return 0
 
 
-def _unnoted(*_what: Any, **_more: Any) -> None:
-    """What runs again is no event."""
+def _unnoted(*_args: Any, **_kwargs: Any) -> None:
+    """Record no event for a replayed call."""

@@ -22,10 +22,10 @@ class ReplyLog:
     """The replies of one actor. `output_commit` delays them until the journal is replicated."""
 
     def __init__(
-        self, workplace: Workplace, journal: Journal, output_commit: KeptElsewhere | None
+        self, context: Workplace, journal: Journal, output_commit: KeptElsewhere | None
     ) -> None:
-        self._workplace, self._journal = workplace, journal
-        self.outbound, self.output_commit = workplace.outbound, output_commit
+        self._workplace, self._journal = context, journal
+        self.outbound, self.output_commit = context.outbound, output_commit
         self.unconfirmed: list[Reply] = []
         """Replies that may not have left this process. Each checkpoint includes them."""
         self.withheld: list[Reply] = []

@@ -1,8 +1,7 @@
-"""Random numbers of actors that share a process: each goes on where its own stream was.
+"""Gives each actor of a shared worker its own state of `random` and `numpy.random`.
 
-What    Chance has the streams of `random` and `numpy.random` of one actor while another one uses
-        the process's. To change them costs 1 us, and works however users have imported them.
-Never   draws a number, or seeds a stream (checkpoint.py).
+A switch changes the global generators in place. It costs 1 us, and works however the user has
+imported their functions.
 """
 
 from __future__ import annotations
@@ -15,15 +14,15 @@ from typing import Any
 import numpy as np
 
 _INSTANCE: Any = vars(random)["_inst"]
-"""Whose methods the functions of `random` are."""
+"""The Random whose bound methods are the functions of `random`."""
 _HEAD_BYTES = object.__basicsize__
 _Stream = ctypes.c_char * (_random.Random.__basicsize__ - _HEAD_BYTES)
 
 
 def _stream_of(instance: random.Random) -> memoryview:
-    """Return what such an object has in memory, as long as it lives: 2.5 kB.
+    """Return a view of a Random's 2.5 kB of raw state, which is valid while the object lives.
 
-    getstate() and setstate() take 14 us, and make 25 kB of it.
+    getstate() and setstate() would take 14 us and create 25 kB of objects.
     """
     return memoryview(_Stream.from_address(id(instance) + _HEAD_BYTES)).cast("B")
 
@@ -32,7 +31,7 @@ _STREAM = _stream_of(_INSTANCE)
 
 
 class Chance:
-    """The streams of one actor."""
+    """The random number generators of one actor."""
 
     __slots__ = ("_bits", "_stream", "_waits")
 
@@ -41,22 +40,22 @@ class Chance:
         new = random.Random()
         self._stream = bytes(_stream_of(new))
         self._waits: float | None = None
-        """The second of two numbers that random.gauss() has made together."""
+        """The cached second value of the pair that random.gauss() has generated."""
 
     def put_away(self) -> None:
-        """Another actor is about to use the process's streams."""
+        """Save the global state, before another actor uses it."""
         self._stream = bytes(_STREAM)
         self._waits = _INSTANCE.gauss_next
 
     def bring(self) -> None:
-        """Let the process go on with these."""
+        """Install this state as the global one."""
         _STREAM[:] = self._stream
         _INSTANCE.gauss_next = self._waits
         self.forget_second()
 
     def forget_second(self) -> None:
-        """Have numpy forget the second of two such numbers, which it tells nobody.
+        """Make numpy drop the cached second value of a Gaussian pair, which cannot be saved.
 
-        A change of streams does that, and a replay has none: so it is done before each call.
+        A switch drops it anyway, and a replay has no switches, so this is done before every call.
         """
         np.random.set_bit_generator(self._bits)  # type: ignore[attr-defined]

@@ -1,9 +1,8 @@
-"""An actor's calls one by one, as its journal has them: for people who look for a fault.
+"""Replays a journal one call at a time, for debugging with `zray-node replay`.
 
-What    Steps makes the actor as it was and runs one call after the other, telling what each was
-        given, what came of it, and whether that is what had come of it. A call that had dealt with
-        others does not run: the state behind it is in the journal.
-Never   sends a reply, or begins anything elsewhere.
+Each step shows the call's arguments and result, and whether that result matches the recorded one. A
+call that interacted with other processes is skipped, and the state after it comes from its
+checkpoint. Nothing is sent or submitted.
 """
 
 from __future__ import annotations
@@ -25,10 +24,10 @@ from .replayer import digest_of
 
 @define
 class Step:
-    """One call that has run once more."""
+    """One replayed call."""
 
     number: int
-    """Over all lives; 0 is __init__."""
+    """The sequence number across all incarnations; 0 is __init__."""
     caller: bytes
     method: str
     args: tuple[Any, ...] = ()
@@ -36,23 +35,23 @@ class Step:
     value: Any = None
     error: BaseException | None = None
     differs: bool = False
-    """It had another outcome."""
+    """The result differs from the recorded one."""
     skipped: str = ""
-    """Why it did not run."""
+    """The reason why the call did not run, if it did not."""
 
 
 Run = Callable[[int, Callable[..., Any], tuple[Any, ...], dict[str, Any]], Any]
-"""Calls a method: given the number of the call, the method and its arguments."""
+"""Takes a call's sequence number, its method and its arguments, and calls the method."""
 
 
 class Steps:
-    """The calls of one actor.
+    """Iterates over the replayed calls of one actor.
 
     Args:
-        records: of its journal, from the first on.
-        values: read the arguments.
-        load: returns the class of an id.
-        run: calls a method; a debugger may be in it.
+        records: the journal's records, from the first.
+        values: loads the arguments.
+        load: returns a class by its id.
+        run: calls a method, possibly in a debugger.
     """
 
     def __init__(
@@ -68,48 +67,50 @@ class Steps:
         self._run = run
         self._cls: type = object
         self.value: Any = None
-        """The instance, as it is behind the last step."""
+        """The instance in its state after the last step."""
         self._said: deque[Any] = deque()
         self._runs = False
 
     def __iter__(self) -> Iterator[Step]:
         recorded_clocks.record(self._recorded, lambda: self._runs, lambda: None)
-        chapter = next(self._chapters)
-        if not chapter.class_id:
-            raise errors.ReplayError("the journal has been cut: it does not tell of which class")
-        self._cls = self._load(chapter.class_id)
-        yield self._birth(chapter)
+        segment = next(self._chapters)
+        if not segment.class_id:
+            raise errors.ReplayError(
+                "the journal has been truncated, and no longer names the actor's class"
+            )
+        self._cls = self._load(segment.class_id)
+        yield self._birth(segment)
         for following in [*self._chapters, None]:
-            yield from self._calls_of(chapter, following)
+            yield from self._calls_of(segment, following)
             if following is not None:
                 assert following.checkpoint is not None
-                *_books, streams, state, _is_final = following.checkpoint
+                *_fields, rng_state, state, _is_final = following.checkpoint
                 self.value = checkpoint.instance_of(self._cls, state)
-                if streams:
-                    checkpoint.set_streams(streams)
-                chapter = following
+                if rng_state:
+                    checkpoint.set_streams(rng_state)
+                segment = following
 
-    def _recorded(self, ask: Callable[[], Any]) -> Any:
-        return self._said.popleft() if self._said else ask()
+    def _recorded(self, source: Callable[[], Any]) -> Any:
+        return self._said.popleft() if self._said else source()
 
-    def _birth(self, chapter: Past) -> Step:
-        checkpoint.seed_streams(chapter.seed)
-        args, kwargs = self._values.load_arguments(chapter.arguments)
+    def _birth(self, segment: Past) -> Step:
+        checkpoint.seed_streams(segment.seed)
+        args, kwargs = self._values.load_arguments(segment.arguments)
         step = Step(0, b"", "__init__", args, kwargs)
-        self._call(step, self._cls, chapter.values)
+        self._call(step, self._cls, segment.values)
         self.value, step.value = step.value, None
         return step
 
-    def _calls_of(self, chapter: Past, following: Past | None) -> Iterator[Step]:
-        ended = len(chapter.calls)
-        dealt_with = 0
+    def _calls_of(self, segment: Past, following: Past | None) -> Iterator[Step]:
+        count = len(segment.calls)
+        interacting = 0
         if following is not None:
             assert following.checkpoint is not None
             completed, *_fields, is_final = following.checkpoint
-            ended = completed - chapter.first + 1
-            dealt_with = completed if is_final else 0
-        for number, call in enumerate(chapter.calls[:ended], chapter.first):
-            step = self._step(number, call, is_final=number == dealt_with)
+            count = completed - segment.first + 1
+            interacting = completed if is_final else 0
+        for number, call in enumerate(segment.calls[:count], segment.first):
+            step = self._step(number, call, is_final=number == interacting)
             if step is not None:
                 yield step
 
@@ -118,10 +119,10 @@ class Steps:
         name = name_of(method)
         step = Step(number, client, name)
         if call.is_cancelled:
-            step.skipped = "it did not run: it was cancelled, or had come before"
+            step.skipped = "it did not run: it was cancelled, or was a duplicate"
             return step
         if is_final:
-            step.skipped = "it had dealt with others, and does not run again"
+            step.skipped = "it interacted with other tasks or actors, and does not run again"
             return step
         step.args, step.kwargs = self._values.load_arguments(arguments)
         self._call(step, getattr(self.value, name), call.values)
@@ -129,8 +130,8 @@ class Steps:
             step.differs = _digest(step) != call.digest
         return step
 
-    def _call(self, step: Step, method: Callable[..., Any], said: list[Any]) -> None:
-        self._said, self._runs = deque(said), True
+    def _call(self, step: Step, method: Callable[..., Any], determinants: list[Any]) -> None:
+        self._said, self._runs = deque(determinants), True
         try:
             step.value = self._run(step.number, method, step.args, step.kwargs or {})
         except Exception as error:

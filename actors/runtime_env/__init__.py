@@ -1,10 +1,9 @@
 """Applies a runtime_env and resource limits to a worker.
 
 Files (P = pure state machine, S = does I/O):
-
-    activation.py        S  what a worker has around it by its runtime_env
-    pip_environments.py  S  environments of packages, each made once on a machine
-    file_cache.py        S  folders of files, each unpacked once on a node
-    accelerators.py      S  which GPUs and other devices user code sees
-    thread_limits.py     S  how many threads numpy and torch compute with
+    activation.py        S  applies env_vars, working_dir, py_modules and packages
+    pip_environments.py  S  builds each virtual environment once per machine
+    file_cache.py        S  unpacks each archive once per node, and evicts unused ones
+    accelerators.py      S  sets the GPUs and other devices that user code can see
+    thread_limits.py     S  limits the compute threads of numpy and torch
 """

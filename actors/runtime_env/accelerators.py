@@ -1,8 +1,7 @@
-"""What user code sees of the GPUs and other devices that it holds: a variable for each kind.
+"""Sets CUDA_VISIBLE_DEVICES and its equivalents to the devices that user code holds.
 
-What    GPUs that it does not hold are hidden from it. Of other kinds, of which programs may use
-        more than they name, what the process had before is there again.
-Never   decides who holds what.
+GPUs that it does not hold are hidden. Programs may use other kinds of devices without requesting
+them, so if it holds none of a kind, that variable gets its original value back.
 """
 
 from __future__ import annotations
@@ -13,11 +12,10 @@ from zray.protocol.units import GPU, VISIBLE, devices_of
 
 
 class Devices:
-    """The variables of one process.
+    """The device variables of one process.
 
     Args:
-        environ: its environment.
-        offered: names of what its node has.
+        offered: the names of the node's resources.
     """
 
     def __init__(self, environ: MutableMapping[str, str], offered: Collection[str]) -> None:
@@ -25,11 +23,11 @@ class Devices:
         self._has_gpus = GPU in offered
         self._held: list[str] | None = None
         self._before: dict[str, str | None] = {}
-        """What variables were that are set for who holds something now."""
+        """The original values of the variables that are currently overridden."""
 
-    def show(self, held: list[str]) -> None:
-        """Let user code see these, as its node names them."""
-        if held == self._held:
+    def show(self, devices: list[str]) -> None:
+        """Make these devices, as the node names them, visible to user code."""
+        if devices == self._held:
             return
         for variable, value in self._before.items():
             if value is None:
@@ -38,14 +36,14 @@ class Devices:
                 self._environ[variable] = value
         self._before.clear()
         for kind, variable in VISIBLE.items():
-            found = devices_of(kind, held)
+            ids = devices_of(kind, devices)
             if kind == GPU:
-                if found or self._has_gpus:
-                    self._environ[variable] = ",".join(found)
-            elif found:
+                if ids or self._has_gpus:
+                    self._environ[variable] = ",".join(ids)
+            elif ids:
                 self._before[variable] = self._environ.get(variable)
-                self._environ[variable] = ",".join(found)
-        self._held = held
+                self._environ[variable] = ",".join(ids)
+        self._held = devices
 
 
 __all__ = ["Devices"]

@@ -1,9 +1,8 @@
-"""What one worker has around it by its runtime_env: variables, folders, modules, packages.
+"""Applies a runtime_env to this worker: env_vars, working_dir, py_modules and packages.
 
-What    Around knows the variables and where modules lie. A forked worker can't load the zygote's
-        modules in another version, and it ignores variables that are read at start-up. A worker
-        with packages or such variables therefore calls exec(), which takes 0.3 s.
-Never   lets a worker die of what it can't have: its tasks and actors say so.
+A forked worker cannot load another version of the zygote's modules, and it ignores variables that
+are read at start-up. A worker with packages or such variables therefore calls exec(), which takes
+0.3 s. A failed setup never kills the worker: its tasks and actors raise the error.
 """
 
 from __future__ import annotations
@@ -47,12 +46,12 @@ _probed = mmap.mmap(-1, 256 * _DIGEST_BYTES)
 
 
 class Around:
-    """See the module's docstring.
+    """The runtime_env of this worker: its variables, directories and module path.
 
     Args:
-        directory: of the node.
-        variables: what the node tells its workers apart by.
-        refusal: why it has not got its packages; "": it has them.
+        directory: the node's directory.
+        variables: the environment variables by which the node tells its workers apart.
+        setup_error: the reason why the runtime_env could not be set up, or "".
         package_path: the entries of sys.path that its own packages have added.
     """
 
@@ -70,76 +69,70 @@ class Around:
         self._refusal = refusal
         self._package_path = package_path
         parts = parts_of(self.variables)
-        folder = parts.get("working_dir")
-        self.names = [*([folder] if folder else []), *parts.get("py_modules", ())]
-        """Of its files."""
+        working_dir = parts.get("working_dir")
+        self.names = [*([working_dir] if working_dir else []), *parts.get("py_modules", ())]
+        """The names of its archives."""
         self.hook: str | None = parts.get(HOOK)
-        """What is to be called here before anything runs; None: nothing, or it was."""
-        given = os.environ.get("PYTHONPATH", "") if "PYTHONPATH" in variables else ""
-        self._python_path = [entry for entry in given.split(os.pathsep) if entry]
+        """The setup hook, or None if there is none or it has already run."""
+        python_path = os.environ.get("PYTHONPATH", "") if "PYTHONPATH" in variables else ""
+        self._python_path = [entry for entry in python_path.split(os.pathsep) if entry]
         self._held: list[int] = []
         self.folder: str | None = None
-        """Where it works; None: where its driver does."""
+        """The working_dir, or None to use the driver's directory."""
         self._modules: list[str] = []
         self.logging: dict[str, Any] | None = parts.get(LOGGING)
-        """How its job logs; None: it has not said."""
+        """The job's logging configuration, if it has one."""
         if self.names:
             from .file_cache import folder_of
 
             self._modules = [folder_of(directory, name) for name in self.names]
-            self.folder = self._modules[0] if folder else None
+            self.folder = self._modules[0] if working_dir else None
 
     def get(self, read: Callable[[str], Iterable[Any]]) -> None:
-        """Bring the files here.
+        """Unpack the archives on this node, and enter the working_dir.
 
         Args:
-            read: returns their archive by its name, part by part.
+            read: returns the parts of an archive, given its name.
         """
         from .file_cache import hold
 
         try:
-            for name, folder in zip(self.names, self._modules, strict=True):
-                self._held.append(hold(folder, partial(read, name)))
+            for name, path in zip(self.names, self._modules, strict=True):
+                self._held.append(hold(path, partial(read, name)))
             if self.folder is not None:
                 os.chdir(self.folder)
-            # A child process of a task imports from the same folders, wherever it runs.
+            # A task's subprocesses import from the same directories, wherever they run.
             os.environ["PYTHONPATH"] = _joined(*self._modules, os.environ.get("PYTHONPATH"))
-        except Exception as error:  # Whatever it is, tasks and actors say so.
-            self._refusal = f"the files of a runtime_env did not come to this node: {error}"
+        except Exception as error:  # Tasks and actors report it.
+            self._refusal = f"the files of a runtime_env could not be fetched to this node: {error}"
 
     def check(self) -> None:
-        """Raise RuntimeEnvSetupError where something is missing."""
+        """Raise RuntimeEnvSetupError if the setup has failed."""
         if self._refusal:
             raise RuntimeEnvSetupError(self._refusal, option="runtime_env")
 
     def call_hook(self, load: Callable[[bytes], Any]) -> None:
-        """Call the function that sets this process up.
+        """Run the setup hook once, and raise RuntimeEnvSetupError if that fails.
 
         Args:
             load: returns a function by the hash of its code.
-
-        Raises RuntimeEnvSetupError where it can't be had, or has failed.
         """
         hook, self.hook = self.hook, None
         if hook is None:
             return
         try:
             module, _, name = hook.rpartition(".")
-            found = getattr(importlib.import_module(module), name) if module else None
-            (found or load(bytes.fromhex(hook)))()
+            imported = getattr(importlib.import_module(module), name) if module else None
+            (imported or load(bytes.fromhex(hook)))()
         except Exception as error:
             reason = f"{type(error).__name__}: {error}"
             self._refusal = f"the {HOOK} of a runtime_env has failed: {reason}"
             raise RuntimeEnvSetupError(self._refusal, option="runtime_env") from error
 
-    def path(self, of_job: list[str]) -> list[str]:
-        """Return where modules are looked for, in order. Call this in the working directory.
-
-        Args:
-            of_job: where the job's driver does.
-        """
-        path = list(of_job)
-        # Packages of this worker's own come before those that the driver has.
+    def path(self, job_path: list[str]) -> list[str]:
+        """Return this worker's sys.path, given the driver's. Call this in the working directory."""
+        path = list(job_path)
+        # The worker's own packages take precedence over the driver's.
         first = next((each for each in path if os.path.basename(each) in _INSTALLED), None)
         at = len(path) if first is None else path.index(first)
         path[at:at] = self._package_path
@@ -148,15 +141,15 @@ class Around:
 
 
 def _set_variables(variables: Mapping[str, str]) -> None:
-    """Set environment variables; ``${NAME}`` in one is what the node has under that name.
+    """Set environment variables, expanding `${NAME}` from the node's environment.
 
-    What is more than a variable is not set: what tasks start has no use for it, and the kernel
-    starts nothing where one is long.
+    zray's own pseudo-variables are left out: subprocesses do not need them, and exec() fails if a
+    variable is too long.
     """
     before = dict(os.environ)
     for name, text in variables.items():
         if name not in (ENVIRONMENT_VARIABLE, GPU_VARIABLE):
-            os.environ[name] = _REFERENCE.sub(lambda found: before.get(found["name"], ""), text)
+            os.environ[name] = _REFERENCE.sub(lambda match: before.get(match["name"], ""), text)
 
 
 def _joined(*entries: str | None) -> str:
@@ -167,11 +160,10 @@ def enter(directory: str, variables: Mapping[str, str], request: Mapping[str, An
     """Set this worker's variables, and exec() a new interpreter if they or its packages need one.
 
     Args:
-        directory: of the node.
-        variables: of the worker.
-        request: what the new interpreter is told.
+        directory: the node's directory.
+        request: the arguments to pass to the new interpreter.
 
-    Returns "" if the fork can go on, or the reason why the runtime_env can't be set up.
+    Returns "" if the fork can continue, or the reason why the runtime_env cannot be set up.
     """
     node = dict(os.environ)
     user_base = site.getuserbase()
@@ -202,17 +194,17 @@ def enter(directory: str, variables: Mapping[str, str], request: Mapping[str, An
             python = environment.python
         if changed:
             _probe(python, variables, changed)
-        told = {**request, "variables": dict(variables), "restore": restore}
-        told |= {"descriptors": descriptors, "node_path": sys.path if has_packages else None}
-        _exec(python, directory, told)
+        arguments = {**request, "variables": dict(variables), "restore": restore}
+        arguments |= {"descriptors": descriptors, "node_path": sys.path if has_packages else None}
+        _exec(python, directory, arguments)
     except RuntimeEnvSetupError as error:
         return str(error)
-    except Exception as error:  # A worker that dies while it starts is no fault of its node.
+    except Exception as error:  # A worker's death at start-up would be blamed on its node.
         return f"a runtime_env can't be set up: {error}"
 
 
 def _probe(python: str, variables: Mapping[str, str], changed: list[str]) -> None:
-    """Raise RuntimeEnvSetupError if no worker can start: after exec() nobody could report it."""
+    """Raise RuntimeEnvSetupError if no worker can start. After exec() it could not be reported."""
     from .pip_environments import PROBE
 
     own = sorted(item for item in variables.items() if item[0] != JOB_VARIABLE)
@@ -237,6 +229,6 @@ def _exec(python: str, directory: str, request: Mapping[str, Any]) -> NoReturn:
         file.seek(0)
         for descriptor in (*request["descriptors"], file.fileno()):
             os.set_inheritable(descriptor, True)
-        # -P: a module of the current folder must not be taken for one of Python's.
+        # -P: a module in the working directory must not shadow the standard library.
         command = [python, "-P", "-m", "zray.actors", "worker"]
         os.execv(python, [*command, "--fd", str(file.fileno()), "--dir", directory])

@@ -1,9 +1,7 @@
-"""Folders of a node where the files of a runtime_env lie, each unpacked once.
+"""Unpacks each archive of a runtime_env once per node, and evicts the unused ones.
 
-What    hold() makes a folder where it is not there, and keeps it while this process lives: by a
-        lock that the kernel gives back, however the process ends. Unused removes, in the zygote,
-        those that no worker holds any more.
-Never   removes a folder that somebody uses, or asks who does.
+A worker holds a shared flock() on each directory that it uses, which the kernel releases however
+the process ends. The zygote removes the directories that are not locked.
 """
 
 from __future__ import annotations
@@ -26,58 +24,52 @@ _DESCRIPTORS_MAX = 1024
 
 
 def folder_of(directory: str, name: str) -> str:
-    """Return where files lie on a node, once they are there.
-
-    Args:
-        directory: the node's.
-        name: of the files.
-    """
+    """Return the path at which an archive is unpacked, given the node's directory."""
     return os.path.join(directory, "files", files_at(name)[0])
 
 
-def hold(folder: str, read: Callable[[], Iterable[Any]]) -> int:
-    """Make a folder unless it is there; returns the descriptor of the lock that keeps it.
+def hold(target: str, read: Callable[[], Iterable[Any]]) -> int:
+    """Unpack an archive unless it is cached; return the descriptor of the lock that keeps it.
 
     Args:
-        folder: its path.
-        read: returns the archive, part by part.
+        read: returns the parts of the archive.
     """
-    os.makedirs(os.path.dirname(folder), exist_ok=True)
+    os.makedirs(os.path.dirname(target), exist_ok=True)
     while True:
-        held = _locked(folder + _LOCK, fcntl.LOCK_SH)
-        if os.path.isdir(folder):
-            return held
-        fcntl.flock(held, fcntl.LOCK_EX)
-        # Whoever had the lock in between has made the folder, or removed the lock's file.
-        if not os.path.isdir(folder) and _is_file(held, folder + _LOCK):
+        lock = _locked(target + _LOCK, fcntl.LOCK_SH)
+        if os.path.isdir(target):
+            return lock
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        # Another process may have unpacked it or removed the lock file in the meantime.
+        if not os.path.isdir(target) and _is_file(lock, target + _LOCK):
             import tempfile
 
             from zray.host.archives import unpack
 
             try:
-                shutil.rmtree(folder + _UNFINISHED, ignore_errors=True)
-                with tempfile.TemporaryFile(dir=os.path.dirname(folder)) as file:
+                shutil.rmtree(target + _UNFINISHED, ignore_errors=True)
+                with tempfile.TemporaryFile(dir=os.path.dirname(target)) as file:
                     file.writelines(read())
-                    unpack(file, folder + _UNFINISHED)
-                os.rename(folder + _UNFINISHED, folder)
+                    unpack(file, target + _UNFINISHED)
+                os.rename(target + _UNFINISHED, target)
             except BaseException:
-                os.close(held)
+                os.close(lock)
                 raise
-        os.close(held)
+        os.close(lock)
 
 
-def _locked(path: str, how: int) -> int:
-    """Return the descriptor of a locked file; raises BlockingIOError as flock() does."""
+def _locked(path: str, operation: int) -> int:
+    """Open and lock a file, and return its descriptor. Raises BlockingIOError as flock() does."""
     while True:
         descriptor = os.open(path, os.O_CREAT | os.O_RDWR, 0o600)
         try:
-            fcntl.flock(descriptor, how)
+            fcntl.flock(descriptor, operation)
         except BaseException:
             os.close(descriptor)
             raise
         if _is_file(descriptor, path):
             return descriptor
-        os.close(descriptor)  # It was removed while we waited: others lock another one.
+        os.close(descriptor)  # It was unlinked during the wait, so the lock is void.
 
 
 def _is_file(descriptor: int, path: str) -> bool:
@@ -87,68 +79,63 @@ def _is_file(descriptor: int, path: str) -> bool:
         return False
 
 
-def remove_unused(place: str) -> None:
-    """Remove the folders in a place that nobody holds."""
-    for name in sorted(os.listdir(place)):
-        path = os.path.join(place, name.removesuffix(_LOCK))
+def remove_unused(cache: str) -> None:
+    """Remove the cached directories that no process has locked."""
+    for name in sorted(os.listdir(cache)):
+        path = os.path.join(cache, name.removesuffix(_LOCK))
         if name.endswith(_GONE):
-            shutil.rmtree(path, ignore_errors=True)  # Of a remover that was killed.
+            shutil.rmtree(path, ignore_errors=True)  # Left by a killed eviction.
         elif name.endswith(_LOCK):
             with contextlib.suppress(BlockingIOError):
-                held = _locked(path + _LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock = _locked(path + _LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 with contextlib.suppress(FileNotFoundError):
                     os.rename(path, path + _GONE)
                 os.unlink(path + _LOCK)
-                os.close(held)
+                os.close(lock)
                 shutil.rmtree(path + _GONE, ignore_errors=True)
 
 
 class Unused:
-    """Has folders removed some seconds after a worker that had one has ended.
-
-    Args:
-        directory: the node's.
-    """
+    """Evicts unused directories some seconds after a worker that had one has died."""
 
     def __init__(self, directory: str) -> None:
         self._place = os.path.join(directory, "files")
         self._holders: set[int] = set()
-        # A node that was killed has left what it had.
+        # A node that was killed may have left directories behind.
         self._due_s = time.monotonic() if os.path.isdir(self._place) else None
 
     def begin(self, worker: int, variables: Mapping[str, str]) -> None:
-        """A worker has begun, with these variables."""
         if ENVIRONMENT_VARIABLE in variables:
             self._holders.add(worker)
 
     def ended(self, worker: int) -> None:
-        """A worker is dead. Another one may want its folders in a moment."""
+        """Schedule an eviction. It is delayed because a new worker may need the same files."""
         if worker in self._holders:
             self._holders.discard(worker)
             self._due_s = time.monotonic() + ENVIRONMENT_KEEP_S
 
     def look(self) -> float | None:
-        """Remove what is unused, if that is due; returns in how many seconds to look again."""
+        """Evict if that is due; return the seconds until the next check."""
         if self._due_s is None:
             return None
-        left_s = self._due_s - time.monotonic()
-        if left_s > 0:
-            return left_s
+        remaining_s = self._due_s - time.monotonic()
+        if remaining_s > 0:
+            return remaining_s
         self._due_s = None
         if os.path.isdir(self._place):
             self._remove()
         return None
 
     def _remove(self) -> None:
-        """Let a child do it: whoever wants a worker must not wait for a disk."""
+        """Evict in a child process, so that the disk does not delay the next fork."""
         try:
             if os.fork():
                 return
-        except OSError:  # For want of memory, or of processes: not for good.
+        except OSError:  # A temporary lack of memory or processes.
             self._due_s = time.monotonic() + ENVIRONMENT_KEEP_S
             return
         try:
-            os.closerange(3, _DESCRIPTORS_MAX)  # Or the node would not notice the zygote's end.
+            os.closerange(3, _DESCRIPTORS_MAX)  # Or the node would not see the zygote exit.
             remove_unused(self._place)
         finally:
             os._exit(0)

@@ -1,8 +1,8 @@
-"""Environments of packages, each made once on a machine and kept.
+"""Builds the virtual environment for a runtime_env's packages, once per machine.
 
-What    Environment makes the one that a runtime_env asks for: a virtual environment in the user's
-        cache, named by what is in it, on top of the packages that the node itself has.
-Never   installs the same twice at a time, or changes what the node itself runs with.
+An environment is stored in the user's cache under the hash of its requirements. It is layered on
+top of the node's own packages, which it never changes. A lock makes other workers wait while one
+installs.
 """
 
 from __future__ import annotations
@@ -33,52 +33,52 @@ from zray.protocol.runtime_env import INSTALLERS, LocalFiles, files_at
 
 _PLAIN = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]*)(?:==([A-Za-z0-9.+!]+))?")
 _COMPLETE = "complete"
-"""A file that an environment gets last."""
+"""A marker file that is written last."""
 _SAID_MAX = 4000
 PROBE = "from zray.actors.process import bootstrap; bootstrap.import_everything()"
-"""A program that fails in an interpreter in which no worker could start."""
+"""A program that fails in any interpreter in which a worker could not start."""
 _DOWNLOAD = f"import sys; from {__name__} import download; download(*sys.argv[1:])"
 _UNUSED_S = 30 * 24 * 3600.0
 
 
 class Environment:
-    """One environment of packages.
+    """One virtual environment.
 
     Args:
-        parts: of the runtime_env that it is for.
-        directory: of the node.
+        parts: the parsed runtime_env.
+        directory: the node's directory.
     """
 
     def __init__(self, parts: Mapping[str, Any], directory: str) -> None:
         self._installer = next(name for name in INSTALLERS if name in parts)
         self._given: Mapping[str, Any] = parts[self._installer]
         self._directory = directory
-        self._home = home = home_of(directory)
+        self._home = cache_dir = home_of(directory)
         self._local = {name: LocalFiles(*at) for name, at in self._given.get("local", {}).items()}
         # The hash of an archive is the same in every job; the objects that hold it are not.
         hashes = {
             name: [each.path, files_at(each.archive)[0] if each.archive else each.fingerprint]
             for name, each in self._local.items()
         }
-        named = [sys.prefix, sys.version, self._installer, {**self._given, "local": hashes}]
-        digest = hashlib.blake2b(json.dumps(named, sort_keys=True).encode(), digest_size=16)
-        self._place = os.path.join(home, digest.hexdigest())
+        hashed = [sys.prefix, sys.version, self._installer, {**self._given, "local": hashes}]
+        digest = hashlib.blake2b(json.dumps(hashed, sort_keys=True).encode(), digest_size=16)
+        self._place = os.path.join(cache_dir, digest.hexdigest())
         self.python = os.path.join(self._place, "bin", "python")
 
     def hold(self, limit_s: float) -> int:
-        """Make it unless it is there; returns the descriptor of the lock that keeps it.
+        """Build the environment if needed; return the descriptor of the lock that keeps it.
 
-        Raises RuntimeEnvSetupError with what the installer says.
+        Raises RuntimeEnvSetupError with the installer's output.
         """
         os.makedirs(self._home, mode=0o700, exist_ok=True)
-        asked = time.time_ns()
+        requested_ns = time.time_ns()
         lock = os.open(f"{self._place}.lock", os.O_CREAT | os.O_RDWR, 0o600)
         fcntl.flock(lock, fcntl.LOCK_SH)
         if not self._is_complete():
             fcntl.flock(lock, fcntl.LOCK_EX)
             try:
                 if not self._is_complete():
-                    self._make(asked, limit_s)
+                    self._make(requested_ns, limit_s)
             except BaseException:
                 os.close(lock)
                 raise
@@ -89,11 +89,11 @@ class Environment:
     def _is_complete(self) -> bool:
         return os.path.exists(os.path.join(self._place, _COMPLETE))
 
-    def _make(self, asked: int, limit_s: float) -> None:
+    def _make(self, requested_ns: int, limit_s: float) -> None:
         failed = f"{self._place}.failed"
         with contextlib.suppress(FileNotFoundError), open(failed, encoding="utf-8") as file:
-            # Many workers may have waited for the one install that has failed just now.
-            if os.fstat(file.fileno()).st_mtime_ns > asked:
+            # Workers that waited for an installation share its failure and do not repeat it.
+            if os.fstat(file.fileno()).st_mtime_ns > requested_ns:
                 raise RuntimeEnvSetupError(file.read(), option="runtime_env")
             os.unlink(failed)
         _remove_unused(self._home)
@@ -121,16 +121,16 @@ class Environment:
             Path(self._place, name).write_text(text, "ascii" if text.isascii() else "utf-8-sig")
         options = [each.replace(ROOT_URL, root) for each in self._given.get("options", ())]
         pip = [self.python, "-m", "pip", "--disable-pip-version-check", "--no-input"]
-        name, into, after = "pip", [*pip, "install"], [*pip, "check"]
+        name, install, check = "pip", [*pip, "install"], [*pip, "check"]
         if uv is not None:
-            name, into = "uv", [uv, "pip", "install", "--python", self.python]
-            after = [uv, "pip", "check", "--python", self.python]
+            name, install = "uv", [uv, "pip", "install", "--python", self.python]
+            check = [uv, "pip", "check", "--python", self.python]
         if "version" in self._given:
-            self._run(name, [*into, f"pip{self._given['version']}"], until)
-        self._run(name, [*into, "-r", "requirements.txt", *options], until)
+            self._run(name, [*install, f"pip{self._given['version']}"], until)
+        self._run(name, [*install, "-r", "requirements.txt", *options], until)
         if "check" in self._given:
-            self._run(name, after, until)
-        # They may have replaced what a worker needs: then no worker could begin there.
+            self._run(name, check, until)
+        # The packages may have replaced something that a worker needs in order to start.
         self._run("a worker with them", [self.python, "-P", "-c", PROBE], until)
 
     def _link(self, link: str, files: LocalFiles, until: float) -> None:
@@ -152,7 +152,7 @@ class Environment:
         os.symlink(target, link)
 
     def _run(self, name: str, command: list[str], until: float) -> None:
-        """Run an installer; what it says is for who has asked for its packages."""
+        """Run an installation step, and raise RuntimeEnvSetupError with its output if it fails."""
         limit_s = until - time.monotonic()
         try:
             done = subprocess.run(
@@ -162,19 +162,19 @@ class Environment:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 timeout=None if limit_s == float("inf") else max(0.0, limit_s),
-                env={**os.environ, "PIP_USER": "0"},  # The user's folder is not of this one.
+                env={**os.environ, "PIP_USER": "0"},  # Never install into the user's site.
                 check=False,
             )
         except subprocess.TimeoutExpired as late:
-            why, said = "setup_timeout_seconds are over", late.stdout or b""
+            reason, output = "setup_timeout_seconds has expired", late.stdout or b""
         else:
             if not done.returncode:
                 return
-            why, said = f"status {done.returncode}", done.stdout
+            reason, output = f"status {done.returncode}", done.stdout
         packages = ", ".join(self._given["packages"])
         raise RuntimeEnvSetupError(
-            f"the packages of a runtime_env can't be installed ({packages}): {why}. {name} says:\n"
-            + said.decode(errors="replace").strip()[-_SAID_MAX:],
+            f"the packages of a runtime_env can't be installed ({packages}): {reason}."
+            f" {name} says:\n" + output.decode(errors="replace").strip()[-_SAID_MAX:],
             option="runtime_env",
         )
 
@@ -190,8 +190,8 @@ def _is_here(files: LocalFiles) -> bool:
         return False
 
 
-def download(directory: str, archive: str, folder: str) -> None:
-    """Unpack an archive from the object store into a new folder.
+def download(directory: str, archive: str, target: str) -> None:
+    """Unpack an archive from the object store into a new directory.
 
     This runs as a driver in a child process, because a worker connects to its node only after its
     packages are installed.
@@ -208,24 +208,24 @@ def download(directory: str, archive: str, folder: str) -> None:
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
             file.writelines(read(runtime, archive))
-            unpack(file, folder)
+            unpack(file, target)
     finally:
         runtime.close()
 
 
 def are_there(parts: Mapping[str, Any]) -> bool:
-    """Return whether the node itself has all packages that are asked for: it needs no other one."""
-    given = next((parts[name] for name in INSTALLERS if name in parts), None)
-    if given is None:
+    """Return whether the node already has all requested packages, so that no venv is needed."""
+    options = next((parts[name] for name in INSTALLERS if name in parts), None)
+    if options is None:
         return True
-    return given.keys() <= {"packages"} and all(map(_is_there, given["packages"]))
+    return options.keys() <= {"packages"} and all(map(_is_there, options["packages"]))
 
 
 def _is_there(requirement: str) -> bool:
-    found = _PLAIN.fullmatch(requirement)
-    if found is None:
-        return False  # The installer knows what it means.
-    name, pinned_version = found.groups()
+    match = _PLAIN.fullmatch(requirement)
+    if match is None:
+        return False  # Only the installer can interpret it.
+    name, pinned_version = match.groups()
     try:
         version = metadata.version(name)
     except metadata.PackageNotFoundError:
@@ -234,18 +234,14 @@ def _is_there(requirement: str) -> bool:
 
 
 def home_of(directory: str) -> str:
-    """Return where environments are kept: in the user's cache, else with the node.
-
-    Args:
-        directory: the node's.
-    """
+    """Return the directory for environments: the user's cache, or else the node's directory."""
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.join(os.path.expanduser("~"), ".cache")
-    home = os.path.abspath(os.path.join(cache, "zray", "environments"))
+    cache_dir = os.path.abspath(os.path.join(cache, "zray", "environments"))
     try:
-        os.makedirs(home, mode=0o700, exist_ok=True)
+        os.makedirs(cache_dir, mode=0o700, exist_ok=True)
     except OSError:
         return os.path.join(directory, "environments")
-    return home if os.access(home, os.W_OK) else os.path.join(directory, "environments")
+    return cache_dir if os.access(cache_dir, os.W_OK) else os.path.join(directory, "environments")
 
 
 def _uv() -> str | None:
@@ -253,26 +249,26 @@ def _uv() -> str | None:
     return shutil.which("uv", path=os.pathsep.join((beside, os.environ.get("PATH", os.defpath))))
 
 
-def _make_virtual(place: str, *, with_pip: bool) -> None:
-    """Make a virtual environment in which the node's packages are there as well, behind its own."""
+def _make_virtual(path: str, *, with_pip: bool) -> None:
+    """Create a virtual environment that falls back to the node's own packages."""
     import venv
 
     builder = venv.EnvBuilder(symlinks=True, with_pip=with_pip)
-    builder.create(place)
-    folders = [*site.getsitepackages()]
+    builder.create(path)
+    site_dirs = [*site.getsitepackages()]
     if site.ENABLE_USER_SITE:
-        folders.append(site.getusersitepackages())
-    packages = sysconfig.get_path("purelib", "venv", {"base": place, "platbase": place})
-    own = os.path.join(packages, "_node.pth")
-    with open(own, "w", encoding="utf-8") as file:
-        file.writelines(f"import site; site.addsitedir({folder!r})\n" for folder in folders)
+        site_dirs.append(site.getusersitepackages())
+    packages = sysconfig.get_path("purelib", "venv", {"base": path, "platbase": path})
+    pth_file = os.path.join(packages, "_node.pth")
+    with open(pth_file, "w", encoding="utf-8") as file:
+        file.writelines(f"import site; site.addsitedir({site_dir!r})\n" for site_dir in site_dirs)
 
 
-def _remove_unused(home: str) -> None:
-    """Remove environments that nobody has begun a worker with for a month."""
-    for name in os.listdir(home):
-        path = os.path.join(home, name)
-        with contextlib.suppress(OSError):  # Another node may be at it, or uses it.
+def _remove_unused(cache_dir: str) -> None:
+    """Remove the environments in which no worker has started for a month."""
+    for name in os.listdir(cache_dir):
+        path = os.path.join(cache_dir, name)
+        with contextlib.suppress(OSError):  # Another node may be using or removing it.
             if name.endswith(".lock") and time.time() - os.stat(path).st_mtime > _UNUSED_S:
                 lock = os.open(path, os.O_RDWR)
                 try:

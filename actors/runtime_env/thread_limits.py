@@ -1,8 +1,7 @@
-"""How many threads numpy, torch and other libraries compute with in a worker.
+"""Limits the compute threads of numpy, torch and other libraries to the CPUs that a task holds.
 
-What    As many as the task or actor that runs holds CPUs: OMP_NUM_THREADS says so to what is loaded
-        from then on, and numpy's OpenBLAS, which the zygote has loaded, is told directly.
-Never   overrules a number that the user has set.
+Libraries that are loaded later read OMP_NUM_THREADS. numpy's OpenBLAS is already loaded by the
+zygote, and is set directly. A value that the user has set is never overridden.
 """
 
 from __future__ import annotations
@@ -18,13 +17,13 @@ _VARIABLE = "OMP_NUM_THREADS"
 _OF_OPENBLAS = "OPENBLAS_NUM_THREADS"
 _SETTERS = ("scipy_openblas_set_num_threads64_", "openblas_set_num_threads")
 _loaded = 0
-"""What numpy computes with in a fresh worker; 0: the user has said it."""
+"""OpenBLAS's thread count in a new worker, or 0 if the user has set it."""
 
 
 def import_numpy() -> None:
-    """Import numpy for all workers, with one thread.
+    """Import numpy in the zygote with one thread.
 
-    So most workers need not tell it a number, which takes 10 ms: it makes its threads anew.
+    Most workers then need not change the count, which takes 10 ms because it recreates the threads.
     """
     global _loaded
     if _VARIABLE not in os.environ and _OF_OPENBLAS not in os.environ:
@@ -37,7 +36,7 @@ def import_numpy() -> None:
 
 
 class MathThreads:
-    """The number of one worker."""
+    """The thread limit of one worker."""
 
     def __init__(self) -> None:
         self._said = os.environ.get(_VARIABLE, "")
@@ -46,11 +45,12 @@ class MathThreads:
         self._loaded = _loaded
 
     def follow(self, cpus: int) -> None:
-        """What runs from now on holds so many CPUs, in units."""
+        """Set the limit for work that holds this many CPU units."""
         if cpus == self._cpus:
             return
         if self._is_ours:
-            self._is_ours = os.environ.get(_VARIABLE, "") == self._said  # Or user code says more.
+            # User code may have set it.
+            self._is_ours = os.environ.get(_VARIABLE, "") == self._said
         if self._is_ours:
             os.environ[_VARIABLE] = self._said = str(max(1, cpus // RESOURCE_UNITS))
         if self._loaded and self._said.isdecimal() and int(self._said) != self._loaded:
@@ -61,7 +61,7 @@ class MathThreads:
 
 @lru_cache(maxsize=1)
 def _setter() -> Callable[[int], object]:
-    """Return what tells numpy's OpenBLAS; another library reads the variable when it is loaded."""
+    """Return the setter of numpy's OpenBLAS. Other libraries read the variable when they load."""
     with open("/proc/self/maps", "rb") as file:
         # The sixth field is the rest of the line: a path may contain spaces.
         paths = {line.split(None, 5)[-1].rstrip(b"\n") for line in file if b"openblas" in line}
@@ -71,8 +71,8 @@ def _setter() -> Callable[[int], object]:
         library = _loaded_library(path) or _loaded_library(os.path.basename(path))
         for name in _SETTERS:
             if hasattr(library, name):
-                found: Callable[[int], object] = getattr(library, name)
-                return found
+                setter: Callable[[int], object] = getattr(library, name)
+                return setter
     return lambda _count: None
 
 

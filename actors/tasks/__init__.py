@@ -1,13 +1,12 @@
-"""Executes tasks.
+"""Executes tasks in a worker's main thread.
 
 Files (P = pure state machine, S = does I/O):
-
-    task_executor.py      S  tasks, in the main thread
-    invocation.py         S  one task: arguments, the call, retries, outcomes
-    claimed_range.py      P  items of a range that were claimed together, and how far they go
-    process_state.py      S  undoes what a task has changed of its process
-    cancellation.py       S  KeyboardInterrupt in a cancelled task, and nowhere else
-    requeue.py            S  what lies behind a long task of a lease holder goes back
-    prefetch.py           S  arguments of tasks that wait, asked for ahead
-    blocked_detection.py  S  whether what runs here waits, without a thread that says so
+    task_executor.py      S  runs ranges of tasks in steps and sends their outcomes
+    invocation.py         S  runs one task: arguments, retries and outcomes
+    claimed_range.py      P  the items of one step, and the progress through them
+    process_state.py      S  undoes a task's changes to its process
+    cancellation.py       S  raises KeyboardInterrupt in a cancelled task
+    requeue.py            S  returns leased tasks that are stuck behind a long one
+    prefetch.py           S  fetches the arguments of queued tasks ahead of time
+    blocked_detection.py  S  detects from CPU usage that a task is blocked
 """

@@ -1,10 +1,8 @@
-"""Whether what runs in a worker waits, where no thread of it waits in get.
+"""Detects from CPU usage that a worker is blocked although no task thread is in get().
 
-What    Code that awaits a ref, or waits for its future, or for a thread of its own that does, hides
-        its wait in an event loop or a lock. But a process that waits uses no CPU: Idleness judges
-        by that, Lender looks as long as something is awaited, and tells the host.
-Never   looks while nothing is awaited, or asks more of a call that takes less than FIRST_LOOK_S
-        than to set a flag.
+Code may await a ref, wait for its future, or join a thread that calls get(). Such a wait is hidden
+inside an event loop or a lock. But a blocked process uses no CPU, so a thread samples the CPU time
+for as long as any result is awaited. A wait shorter than FIRST_SAMPLE_S only sets a flag.
 """
 
 from __future__ import annotations
@@ -17,57 +15,57 @@ from zray.net.retry import start_thread
 
 FIRST_LOOK_S = 0.001
 _BUSY_LOOK_S = 0.008
-"""Between looks at a process that runs: it may begin to wait at any moment."""
+"""The longest sampling interval for a busy process, which may block at any moment."""
 _IDLE_LOOK_S = 0.05
-"""Between looks at one that waits: where it goes on it says so, mostly."""
+"""The longest sampling interval for a blocked process, which usually reports its resumption."""
 _IDLE_SHARE = 0.25
-"""Of a CPU: whoever uses less waits. To wake up and to look costs some, too."""
+"""The CPU share below which a process counts as blocked. The sampling itself uses some."""
 _STAY_S = 5.0
 
 
 def demand_s() -> float:
-    """Return the CPU time of this process, and how long its main thread was ready and had none."""
+    """Return this process's CPU time, plus the time that its main thread waited for a CPU."""
     used_s = time.process_time()
     try:
         with open("/proc/self/schedstat", "rb", buffering=0) as file:
             _running_ns, runnable_ns, *_rest = file.read().split()
             return used_s + int(runnable_ns) / 1e9
     except (OSError, ValueError):
-        return used_s  # The system does not tell: on a busy machine a process may seem to wait.
+        return used_s  # On a busy machine, the process may then appear to be blocked.
 
 
 class Idleness:
-    """Says from the CPU time of a process whether it waits.
+    """Decides from samples of CPU demand whether a process is blocked.
 
     Args:
-        now: seconds of any clock.
-        demand_s: CPU time that the process has used, or would have if it had been given it.
+        now: the time on any clock, in seconds.
+        demand_s: the CPU time that the process has used or has been waiting for.
     """
 
     def __init__(self, now: float, demand_s: float) -> None:
         self.waits = False
         self.pause_s = FIRST_LOOK_S
-        """Until the next look."""
+        """The time until the next sample."""
         self._seen = (now, demand_s)
 
     def look(self, now: float, demand_s: float) -> bool:
-        """Return whether the process has waited since the last look."""
+        """Return whether the process has been blocked since the last sample."""
         last_time, last_demand_s = self._seen
         passed, used = now - last_time, demand_s - last_demand_s
         self._seen = (now, demand_s)
-        waits = used < passed * _IDLE_SHARE
-        if waits != self.waits:
-            self.waits, self.pause_s = waits, FIRST_LOOK_S
-        self.pause_s = min(self.pause_s * 2, _IDLE_LOOK_S if waits else _BUSY_LOOK_S)
-        return waits
+        is_blocked = used < passed * _IDLE_SHARE
+        if is_blocked != self.waits:
+            self.waits, self.pause_s = is_blocked, FIRST_LOOK_S
+        self.pause_s = min(self.pause_s * 2, _IDLE_LOOK_S if is_blocked else _BUSY_LOOK_S)
+        return is_blocked
 
 
 class Lender:
-    """Looks whether this process waits, while something is awaited.
+    """Samples this process while a result is awaited, and reports when it blocks or resumes.
 
     Args:
-        is_awaited: whether anything is.
-        changed: called when ``is_idle`` has changed, by the thread that looks or by who goes on.
+        is_awaited: returns whether any result is awaited.
+        changed: called when `is_idle` changes, by the sampling thread or the resuming thread.
     """
 
     def __init__(self, is_awaited: Callable[[], bool], changed: Callable[[], None]) -> None:
@@ -80,8 +78,8 @@ class Lender:
         self._runs = False
 
     def awaits(self) -> None:
-        """Something is awaited from now on (any thread)."""
-        # A look may have found it idle between two tasks, when there was nothing to lend.
+        """Start sampling, because a result is now awaited (any thread)."""
+        # A sample between two tasks may have left `is_idle` set, with no CPU to release.
         self.resumes()
         if self._wanted.is_set():
             return
@@ -94,7 +92,7 @@ class Lender:
                     start_thread(thread)
 
     def resumes(self) -> None:
-        """Somebody who awaited something runs on (any thread)."""
+        """Record that a waiter has resumed (any thread)."""
         if self.is_idle:
             self._set(False)
             self._resumed.set()
@@ -115,11 +113,11 @@ class Lender:
 
     def _look(self) -> None:
         self._wanted.clear()
-        idleness = Idleness(time.monotonic(), demand_s())
+        detector = Idleness(time.monotonic(), demand_s())
         while self._is_awaited():
-            if self._resumed.wait(idleness.pause_s):
+            if self._resumed.wait(detector.pause_s):
                 self._resumed.clear()
-                idleness = Idleness(time.monotonic(), demand_s())
+                detector = Idleness(time.monotonic(), demand_s())
             else:
-                self._set(idleness.look(time.monotonic(), demand_s()))
+                self._set(detector.look(time.monotonic(), demand_s()))
         self._set(False)

@@ -1,10 +1,9 @@
-"""Interrupts a task that runs in the main thread, and nothing else.
+"""Cancels the task in the main thread by raising KeyboardInterrupt in its user code.
 
-What    A cancel raises KeyboardInterrupt inside user code. The signal's handler looks at the stack:
-        it raises only where the innermost frames are the user's; inside zray it does nothing, and
-        the signal comes again a moment later. A wait inside zray.get is ended by a message and
-        raises by itself, at a place where nothing is half done.
-Never   raises in a task that has ended meanwhile, in another task, or in the worker's own code.
+The signal handler inspects the stack and raises only if the innermost frames are the user's and the
+cancelled task is still running. Inside zray it does nothing, and the signal is repeated with
+backoff. A wait in zray.get() is woken by a message, and raises at a point where its state is
+consistent.
 """
 
 from __future__ import annotations
@@ -33,16 +32,15 @@ _INSIST_S = 0.001
 _INSIST_S_MAX = 0.1
 
 END: Any = object()
-"""What advance() returns at a generator's end."""
+"""The value that advance() returns at the end of a generator."""
 
 
-# The doors: user code runs below these frames, and an interrupt may be raised in them. They hold
-# nothing that an exception could leave half done.
+# The entry points into user code. An interrupt may be raised in these frames too, because they have
+# no state that an exception could leave inconsistent.
 
 
 @calls_user_code
 def invoke(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Call a user's function."""
     return function(*args, **kwargs)
 
 
@@ -64,12 +62,12 @@ def advance(iterator: Iterator[Any]) -> Any:
 
 
 def gather(values: Any, into: list[Any]) -> None:
-    """Take the values of a user's iterable; those before an exception are taken."""
+    """Append the values of a user's iterable. Those before an exception are kept."""
     into.extend(values)
 
 
 def is_of_cancel(error: BaseException) -> bool:
-    """Whether a cancel raises this in a task, or in one that waits for a cancelled child."""
+    """Return whether this is the error of a cancelled task, or of a wait for a cancelled child."""
     return isinstance(error, (KeyboardInterrupt, errors.TaskCancelledError)) or (
         isinstance(error, errors.TaskError)
         and isinstance(error.cause, (KeyboardInterrupt, errors.TaskCancelledError))
@@ -82,7 +80,7 @@ _DOORS = frozenset(
 
 
 def _in_user_code(frame: FrameType | None) -> bool:
-    """Whether an exception in this frame passes through the user's frames only, to a door."""
+    """Return whether only user frames lie between this frame and an entry point."""
     while frame is not None:
         if frame.f_code in _DOORS:
             return True
@@ -93,58 +91,57 @@ def _in_user_code(frame: FrameType | None) -> bool:
 
 
 class Interrupts:
-    """The interrupts of one worker's main thread.
+    """Interrupts cancelled tasks in one worker's main thread.
 
     Args:
-        runtime: whose waits end when an interrupt is due.
-        wake_main: ends a wait of the main thread for messages.
+        wake_main: wakes the main thread if it waits for messages.
     """
 
     def __init__(self, runtime: Runtime, wake_main: Callable[[], None]) -> None:
         self.running: Execution | None = None
-        """What may be interrupted: a task in the main thread."""
+        """The task that the main thread is running."""
         self._runtime = runtime
         self._wake_main = wake_main
         self._main_thread = threading.get_ident()
         self._wanted: tuple[bytes, int] | None = None
 
     def install(self) -> None:
-        """Take the signal. Called in the main thread."""
+        """Install the signal handler. Only the main thread may call this."""
         signal.signal(signal.SIGUSR2, self._on_signal)
 
     def request(self, client: bytes, number: int) -> Execution | None:
-        """Interrupt this task if it runs; returns its execution (any other thread)."""
+        """Interrupt this task if it is running, and return its execution (any other thread)."""
         running = self.running
         if running is None or running.client != client or running.at() != number:
             return None
         running.cancel(number)
         self._wanted = (client, number)
         self._runtime.hooks.check_interrupt = self._check
-        insist = partial(self._insist, client, number)
-        start_thread(threading.Thread(target=insist, name="zray-interrupt", daemon=True))
+        repeat = partial(self._insist, client, number)
+        start_thread(threading.Thread(target=repeat, name="zray-interrupt", daemon=True))
         return running
 
     def _insist(self, client: bytes, number: int) -> None:
-        """Send the signal until it has been taken or the task has ended."""
-        wanted, pause_s = (client, number), _INSIST_S
-        while self._wanted == wanted and self._runs(wanted):
+        """Repeat the signal with backoff until the interrupt is raised or the task has ended."""
+        target, pause_s = (client, number), _INSIST_S
+        while self._wanted == target and self._runs(target):
             signal.pthread_kill(self._main_thread, signal.SIGUSR2)
             self._wake_main()
             time.sleep(pause_s)
             pause_s = min(pause_s * 2, _INSIST_S_MAX)
-        if self._wanted == wanted:
+        if self._wanted == target:
             self._wanted = None
         if self._wanted is None:
             self._runtime.hooks.check_interrupt = None
 
-    def _runs(self, wanted: tuple[bytes, int]) -> bool:
+    def _runs(self, target: tuple[bytes, int]) -> bool:
         running = self.running
-        return running is not None and (running.client, running.at()) == wanted
+        return running is not None and (running.client, running.at()) == target
 
     def _take(self) -> bool:
-        """Whether the wanted task is the running one, for once (main thread)."""
-        wanted = self._wanted
-        if wanted is None or not self._runs(wanted):
+        """Consume the pending interrupt if it is for the running task (main thread)."""
+        target = self._wanted
+        if target is None or not self._runs(target):
             return False
         self._wanted = None
         return True
@@ -154,6 +151,6 @@ class Interrupts:
             raise KeyboardInterrupt
 
     def _check(self) -> None:
-        """Called by waits: raise here, where a wait can end."""
+        """Raise the pending interrupt. Waits call this at points where they can end safely."""
         if threading.get_ident() == self._main_thread and self._take():
             raise KeyboardInterrupt

@@ -1,8 +1,6 @@
-"""The items of a range that were claimed together.
+"""The items of a range that the main thread has claimed in one step, and its progress.
 
-What    A Step says which item runs, what came of those before it, and how far the main thread goes
-        on. Where an item takes long, another thread sends what has ended, and lets go of the rest.
-Never   runs anything, or sends.
+If an item takes long, the I/O thread sends the finished results and unclaims the remaining items.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from ..work_queue import TaskRange
 
 
 class Step:
-    """Items [low, high) of a range. The queue's lock is held by who reads it in another thread."""
+    """The items [low, high) of a range. Other threads must hold the queue's lock to read it."""
 
     __slots__ = (
         "batch",
@@ -39,33 +37,33 @@ class Step:
         self.work = work
         self.running = running
         self.low = low
-        """The first item that nothing was sent of; of a map, the first of ``values``."""
+        """The first item whose outcome is unsent. For a map, the first item of `values`."""
         self.high = high
         self.item = low
-        """Of calls: the one that runs, or is about to unless ``high`` says otherwise."""
+        """For calls: the item that is running, or that runs next if `high` allows it."""
         self.started = started
         self.outcomes: list[bytes] = []
         self.values: list[Any] = []
-        """Of a map: what the items from ``low`` on returned."""
+        """For a map: the return values of the items from `low` on."""
         self.sent = 0
-        """So many of them were sent."""
+        """The number of those values that were sent."""
         self.batch: list[Any] | None = None
-        """Of a map: the items that are gone through; cut short, the going ends earlier."""
+        """For a map: the list that is being iterated. Truncating it ends the iteration early."""
         self.batch_low = 0
         self.calls: Sequence[bytes] = []
-        """Of calls: the arguments of all items of the range's batch."""
+        """For calls: the arguments of all items of the batch."""
 
     @property
     def at(self) -> int:
-        """The item that runs."""
+        """The index of the running item."""
         return self.item if self.batch is None else self.low + len(self.values)
 
     def stop_behind(self) -> int | None:
-        """End the step behind the running item; returns the first of those that never begin.
+        """End the step after the running item, and return the first item that will not start.
 
-        None: there are none, or the main thread has gone on meanwhile and lets go of them itself.
-        It says where it is before it looks how far to go, and here it is the other way round: one
-        of the two sees what the other has done.
+        Return None if there is none, or if the main thread has advanced meanwhile and will unclaim
+        the rest itself. That thread writes its position and then reads `high`, and this method does
+        the reverse, so at least one sees the other's write (as in Dekker's algorithm).
         """
         high = self.at + 1
         if high >= self.high:
@@ -76,12 +74,12 @@ class Step:
         return high if self.at < high else None
 
     def take(self, count: int) -> list[bytes]:
-        """Return the first outcomes, which are about to be sent, and forget them."""
+        """Remove and return the first `count` outcomes."""
         outcomes = self.outcomes[:count]
         del self.outcomes[:count]
         return outcomes
 
     @property
     def ended(self) -> int:
-        """How many outcomes there are of items before the running one."""
+        """The number of outcomes of the items before the running one."""
         return (self.item - self.low) * max(1, self.work.task_class.returns)

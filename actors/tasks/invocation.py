@@ -1,8 +1,6 @@
-"""One task: its arguments, the call of its function, its outcomes.
+"""Runs one task: loads its arguments, calls its function, and encodes its outcomes.
 
-What    TaskCalls catch what user code raises, and call again where the options say so.
-Never   let an exception of user code end the worker (sys.exit and crashes aside), or decide which
-        task runs next.
+An exception from user code becomes an outcome or a retry. Only sys.exit() ends the worker.
 """
 
 from __future__ import annotations
@@ -22,30 +20,26 @@ from .cancellation import invoke, is_of_cancel
 
 
 class WorkerExitError(BaseException):
-    """A task has called sys.exit(): the worker ends, as if it had crashed."""
+    """A task has called sys.exit(), so the worker ends as if it had crashed."""
 
     def __init__(self, code: object) -> None:
         super().__init__(code)
         self.status = code if isinstance(code, int) else 0 if code is None else 1
-        # Its last words: they reach who asked for the task.
+        # The worker's last output is included in the caller's error.
         sys.stderr.write(f"SystemExit: {0 if code is None else code}\n")
 
 
 class TaskCalls:
-    """Those of one worker, in its main thread.
+    """Invokes the tasks of one worker, in its main thread."""
 
-    Args:
-        workplace: of the worker.
-    """
-
-    def __init__(self, workplace: Worker) -> None:
-        self.workplace = workplace
-        self.values = workplace.values
+    def __init__(self, context: Worker) -> None:
+        self.workplace = context
+        self.values = context.values
         self._yielded: list[Any] = []
-        """By the generator that runs, of a task with several returns."""
+        """The values yielded so far by a running task with several returns."""
 
     def run_one(self, running: Execution, task_class: TaskClass, data: bytes) -> bytes:
-        """Run a task of one return."""
+        """Run a task with one return value."""
         try:
             args, kwargs = self.values.load_arguments(data, task_class.writable)
             if task_class.retry_types is None:
@@ -64,7 +58,7 @@ class TaskCalls:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
-        """Call again where it raises one of retry_exceptions; the last error stands."""
+        """Retry while the task raises one of retry_exceptions; the last error propagates."""
         attempts, retry_types = task_class.retries, task_class.retry_types
         assert isinstance(retry_types, tuple)
         while True:
@@ -74,7 +68,7 @@ class TaskCalls:
                 if attempts == 0 or running.is_cancelled:
                     raise
             attempts -= 1 if attempts > 0 else 0
-            # Fresh ones: the failed try may have changed its arguments.
+            # Load the arguments again, because the failed attempt may have mutated them.
             args, kwargs = self.values.load_arguments(data, task_class.writable)
 
     def _call(
@@ -100,7 +94,7 @@ class TaskCalls:
         return parts_of(value, returns, f"task {running.name}", yielded=self._yielded)
 
     def run_many(self, running: Execution, task_class: TaskClass, data: bytes) -> list[bytes]:
-        """Run a task of none, several, or streamed returns."""
+        """Run a task with zero, several or streaming returns."""
         returns = task_class.returns
         client, number = running.client, running.number
         self._yielded = []
@@ -124,16 +118,16 @@ class TaskCalls:
         ] + failed
 
     def part(self, running: Execution, value: Any, number: int) -> bytes:
-        """One of several returns: one that can't be pickled does not spoil the others."""
+        """Encode one of several returns. A pickling error affects only this one."""
         try:
             return self.values.make_outcome(value, running.client, number)
         except BaseException as error:
             return self.failed(running, error)
 
-    # -- what goes wrong ---------------------------------------------------------------------------
+    # -- Errors ----------------------------------------------------------------------------------
 
     def failed(self, running: Execution, error: BaseException) -> bytes:
-        """Return the outcome of the running task, which has raised; or end the worker."""
+        """Return the outcome for the running task's exception, or raise WorkerExitError."""
         if isinstance(error, SystemExit):
             raise WorkerExitError(error.code)
         if running.is_cancelled and is_of_cancel(error):
@@ -141,6 +135,5 @@ class TaskCalls:
         return self.values.make_error(error, running.name)
 
     def cancelled(self, name: str, client: bytes, number: int, *, had_begun: bool = False) -> bytes:
-        """Return the outcome of a task that was cancelled."""
         error = task_cancelled(f"task {name} was cancelled", client, number, had_begun=had_begun)
         return self.values.make_error(error, name)

@@ -1,9 +1,7 @@
-"""Arguments of tasks that wait behind the one that runs, brought to this node meanwhile.
+"""Prefetches the arguments of queued tasks while the current task waits or runs.
 
-What    Where a task's arguments had to come from another node, those of the next few tasks probably
-        have to: Prefetch takes holds of them and asks for them, least urgent of all, before the
-        worker begins to wait or to compute.
-Never   waits; keeps anything for a task that has run or was taken back.
+If one task's arguments are on another node, those of the next few probably are too. They are
+requested at the lowest priority, and released after their task has run or has been stolen.
 """
 
 from __future__ import annotations
@@ -16,29 +14,29 @@ from zray.protocol.purposes import Purpose
 from zray.session.reference_counter import Key
 
 Task = tuple[bytes, int]
-"""Its caller, and its number."""
+"""A task's caller and number."""
 
 TASKS_MAX = 2
-"""So many ahead: the transfer of one hides behind the run of another; more takes memory that the
-tasks of other workers need now."""
+"""The prefetch depth. It hides one transfer behind another task's run. More would take memory that
+other workers' tasks need now."""
 
 
 class Prefetch:
-    """What one worker has asked for ahead of time."""
+    """The prefetched arguments of one worker."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
         self.held: dict[Task, list[Key]] = {}
-        """Local references to drop when the task has run."""
+        """The local references to drop after each task has run."""
 
     def ask(self, tasks: Iterable[tuple[Task, bytes]]) -> None:
-        """Have the arguments of these tasks brought here; those of others are let go."""
+        """Prefetch the arguments of these tasks, and release those of all others."""
         runtime = self.runtime
         references = runtime.session.references
-        asked = False
+        requested = False
         ahead = dict(tasks)
         for task in self.held.keys() - ahead.keys():
-            self.drop(task)  # It was taken back.
+            self.drop(task)  # It was stolen.
         for task, data in ahead.items():
             if task in self.held:
                 continue
@@ -50,16 +48,15 @@ class Prefetch:
                     references.restore(key)
             runtime.waiter.locate(keys, Purpose.PREFETCH)
             self.held[task] = keys
-            asked = True
-        if asked:
+            requested = True
+        if requested:
             runtime.sender.flush()
 
     def drop(self, task: Task) -> None:
-        """A task has run, and has its arguments by itself."""
+        """Release the prefetched arguments of one task."""
         self.runtime.garbage.extend(self.held.pop(task, ()))
 
     def clear(self) -> None:
-        """Nothing waits here any more."""
-        held, self.held = self.held, {}
-        for keys in held.values():
+        refs, self.held = self.held, {}
+        for keys in refs.values():
             self.runtime.garbage.extend(keys)

@@ -1,9 +1,9 @@
-"""What a task changes of its process, and the next task of that worker finds as it was.
+"""Undoes the changes that a task makes to its process, so that the next task does not see them.
 
-What    Folder, umask, limits, alarms, blocked signals, standard streams. The functions that change
-        them note, before they do, how it is undone; what has been noted is undone when the task has
-        ended. So a task that changes nothing costs nothing.
-Never   undoes what importing a task's code has changed, or what an actor does in its own process.
+This covers the working directory, the umask, resource limits, alarms, signal masks and handlers,
+the socket timeout and the standard streams. The functions that change them are wrapped to record an
+undo action first, so a task that changes nothing costs nothing. Changes made by importing a task's
+code, or by an actor, are kept.
 """
 
 from __future__ import annotations
@@ -22,31 +22,31 @@ from typing import Any, TextIO
 
 Undo = Callable[[], object]
 _HANDLED = (signal.SIGUSR2, signal.SIGPIPE, signal.SIGCHLD)
-"""Signals whose handlers tasks have in common: one cancels them, see cancellation.py; one would end
-the worker when a caller has died; by one they know how a process of theirs has ended."""
+"""The signals whose handlers are restored. SIGUSR2 cancels tasks (cancellation.py), SIGPIPE would
+kill the worker if a caller dies, and SIGCHLD affects the exit statuses of subprocesses."""
 
-# As they are before anybody watches them.
+# The original functions, before they are wrapped.
 _chdir, _umask, _dup2, _close = os.chdir, os.umask, os.dup2, os.close
 _signal, _setitimer, _set_mask = signal.signal, signal.setitimer, signal.pthread_sigmask
 _setrlimit, _set_timeout = resource.setrlimit, socket.setdefaulttimeout
 
 
 class Surroundings:
-    """The surroundings of the tasks of one worker.
+    """Tracks and undoes the changes that one worker's tasks make to the process.
 
     Args:
-        on_change: called when a task is about to change them: what is to follow it must wait.
+        on_change: called before a change, so that the next task does not start before the undo.
     """
 
     def __init__(self, on_change: Callable[[], object]) -> None:
         self.changed: dict[str, Undo] = {}
-        """What a task has changed, and how it is undone."""
+        """The undo action for each thing that the running task has changed."""
         self._on_change = on_change
         self._pid = os.getpid()
         self._streams: tuple[TextIO | None, TextIO | None] = (sys.stdout, sys.stderr)
 
     def watch(self) -> None:
-        """Have the functions that change something tell of it. Called before any user code."""
+        """Wrap the functions that change process state. This must precede all user code."""
         self._streams = (sys.stdout, sys.stderr)
         watched: tuple[tuple[ModuleType, str, Callable[..., None]], ...] = (
             (os, "chdir", self._folder),
@@ -63,44 +63,44 @@ class Surroundings:
             (socket, "setdefaulttimeout", self._timeout),
         )
         resource.setrlimit = setrlimit
-        for module, name, note in watched:
-            self._watch(module, name, note)
+        for module, name, record in watched:
+            self._watch(module, name, record)
 
-    def _watch(self, module: ModuleType, name: str, note: Callable[..., None]) -> None:
+    def _watch(self, module: ModuleType, name: str, record: Callable[..., None]) -> None:
         change = getattr(module, name)
 
         @functools.wraps(change)
         def noted(*args: Any, **options: Any) -> Any:
-            if os.getpid() == self._pid:  # What a forked copy does is its own affair.
-                # Wrong arguments are told of by the function itself.
+            if os.getpid() == self._pid:  # Changes in a forked child are not tracked.
+                # The wrapped function reports bad arguments itself.
                 with contextlib.suppress(OSError, ValueError, TypeError):
-                    note(*args, *options.values())
+                    record(*args, *options.values())
             return change(*args, **options)
 
-        noted.__module__ = module.__name__  # Where a pickle finds it again.
-        # os.chdir is posix.chdir, which is what a function pickled elsewhere asks for.
-        for home in (module, sys.modules.get(change.__module__)):
-            if getattr(home, name, None) is change:
-                setattr(home, name, noted)
+        noted.__module__ = module.__name__  # So that pickle finds it by name.
+        # Also patch posix.chdir and the like, the names that other processes' pickles use.
+        for namespace in (module, sys.modules.get(change.__module__)):
+            if getattr(namespace, name, None) is change:
+                setattr(namespace, name, noted)
 
     def keep(self) -> None:
-        """Let stay what has been changed: the modules that a task's code imports did it."""
+        """Keep the changes so far, which the imports of a task's code have made."""
         self.changed.clear()
         self._streams = (sys.stdout, sys.stderr)
 
     def restore(self) -> list[str]:
-        """Undo what a task has changed; returns what could not be undone, and why."""
+        """Undo a task's changes, and return a description of each that could not be undone."""
         failed = []
         while self.changed:
-            what, undo = self.changed.popitem()
+            name, undo = self.changed.popitem()
             try:
                 undo()
             except (OSError, ValueError) as error:
-                failed.append(f"{what}: {error}")
+                failed.append(f"{name}: {error}")
         return failed
 
     def restore_streams(self) -> None:
-        """Print where it was printed before: a task may have silenced itself for good."""
+        """Restore sys.stdout and sys.stderr, which a task may have replaced or closed."""
         out, err = self._streams
         if out is not None and out.closed:
             out = standard_stream(1)
@@ -109,15 +109,15 @@ class Surroundings:
         if sys.stdout is not out or sys.stderr is not err:
             self._streams = sys.stdout, sys.stderr = out, err
 
-    # -- how it is undone ------------------------------------------------------------------------
+    # -- Undo actions ----------------------------------------------------------------------------
 
-    def _note(self, what: str, undo: Undo) -> None:
-        if what not in self.changed:
+    def _note(self, name: str, undo: Undo) -> None:
+        if name not in self.changed:
             self._on_change()
-            self.changed[what] = undo
+            self.changed[name] = undo
 
     def _folder(self, *_path: object) -> None:
-        self._note("the current folder", functools.partial(_chdir, os.getcwd()))
+        self._note("the working directory", functools.partial(_chdir, os.getcwd()))
 
     def _mode(self, *_mask: object) -> None:
         mask = _umask(0o077)
@@ -127,8 +127,8 @@ class Surroundings:
     def _descriptors(self, low: int, high: int) -> None:
         for descriptor in range(max(low, 0), min(high, 3)):
             if f"descriptor {descriptor}" not in self.changed:
-                kept = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, 3)
-                self._note(f"descriptor {descriptor}", functools.partial(_put, kept, descriptor))
+                saved = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, 3)
+                self._note(f"descriptor {descriptor}", functools.partial(_put, saved, descriptor))
 
     def _blocked(self, *_change: object) -> None:
         mask = _set_mask(signal.SIG_BLOCK, ())
@@ -153,33 +153,35 @@ class Surroundings:
 
 
 def standard_stream(descriptor: int) -> TextIO:
-    """Return what a worker prints to. What can't be encoded must not fail a print of the user's."""
+    """Open a worker's stdout or stderr. Unencodable text must not make a user's print() fail."""
     return os.fdopen(
         descriptor, "w", buffering=1, encoding="utf-8", errors="backslashreplace", closefd=False
     )
 
 
-def _put(kept: int, descriptor: int) -> None:
-    _dup2(kept, descriptor)
-    _close(kept)
+def _put(saved: int, descriptor: int) -> None:
+    _dup2(saved, descriptor)
+    _close(saved)
 
 
 def setrlimit(kind: int, limits: tuple[int, int]) -> None:
-    """Set a limit of a worker. The hard one is not lowered: it would be so for all tasks to come.
+    """Set a resource limit, but never lower the hard limit, which later tasks could not raise.
 
-    What a task starts is bound by the soft one as well, until it raises that itself.
+    The soft limit still binds the task's subprocesses, unless they raise it themselves.
     """
     soft, hard = limits
     _current_soft, current_hard = resource.getrlimit(kind)
     _setrlimit(kind, (soft, _higher(hard, current_hard)))
 
 
-def _higher(one: int, other: int) -> int:
-    return resource.RLIM_INFINITY if resource.RLIM_INFINITY in (one, other) else max(one, other)
+def _higher(first: int, second: int) -> int:
+    return (
+        resource.RLIM_INFINITY if resource.RLIM_INFINITY in (first, second) else max(first, second)
+    )
 
 
 def _raise_again(kind: int, before: tuple[int, int]) -> None:
-    """Undo that a limit was lowered. One that was raised stays: a module may need it."""
+    """Restore a limit that was lowered. One that was raised stays, because a module may need it."""
     soft, hard = resource.getrlimit(kind)
     if _higher(soft, before[0]) != soft:
         _setrlimit(kind, (before[0], hard))

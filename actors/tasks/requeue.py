@@ -1,8 +1,8 @@
-"""A long task of a lease holder: what lies behind it goes back, for another worker or the node.
+"""Returns leased tasks to their submitter if they are stuck behind a long task.
 
-What    The background thread looks now and then which task runs. While a long one does, it
-        reads the inbox at each look, ever more rarely, and gives back what has come.
-Never   gives back what the node has sent: the node takes that back itself (RECLAIM).
+The I/O thread checks regularly which task is running. While a long one runs, it reads the transport
+at growing intervals and returns whatever has arrived. Tasks from the node are not returned, because
+the node steals those itself (STEAL_REQUEST).
 """
 
 from __future__ import annotations
@@ -21,35 +21,34 @@ _PAUSE_MAX_S = 0.25
 
 
 class LongTasks:
-    """Those of one worker.
+    """Watches one worker for long leased tasks.
 
     Args:
-        workplace: of the worker.
-        interrupts: knows what runs.
-        release: lets go of what was claimed together with the running task.
+        interrupts: the source of the running task.
+        release: unclaims the items after the running task.
     """
 
     def __init__(
-        self, workplace: Worker, interrupts: Interrupts, release: Callable[[], None]
+        self, context: Worker, interrupts: Interrupts, release: Callable[[], None]
     ) -> None:
-        self._workplace = workplace
+        self._workplace = context
         self._interrupts = interrupts
         self._release = release
         self._seen: tuple[bytes, int] | None = None
-        """What ran at the last look."""
+        """The task that was running at the last tick."""
         self._since = 0.0
-        """When that was seen first."""
+        """The time at which that task was first seen."""
 
     def look(self) -> None:
-        """See for how long the same task has run (background thread)."""
+        """Requeue the waiting tasks if the same task has run for too long (I/O thread)."""
         runtime, queue = self._workplace.runtime, self._workplace.queue
-        runs, now = self._runs(), time.monotonic()
-        if runs != self._seen:
-            self._seen, self._since = runs, now
-        if runs is None:
+        task, now = self._runs(), time.monotonic()
+        if task != self._seen:
+            self._seen, self._since = task, now
+        if task is None:
             return
         if now - self._since < _LONG_S:
-            runtime.timers.arm_late()  # It may be long: look again.
+            runtime.timers.arm_late()  # It may turn out long, so check again.
             return
         runtime.timers.tick_in(min(now - self._since, _PAUSE_MAX_S))
         runtime.receiver.read_pending()
@@ -65,7 +64,7 @@ class LongTasks:
             runtime.sender.flush()
 
     def _runs(self) -> tuple[bytes, int] | None:
-        """Return whose task runs for a lease holder, and its number."""
+        """Return the client and number of the running leased task, or None."""
         work, running = self._workplace.queue.running, self._interrupts.running
         if work is None or not work.direct:
             return None

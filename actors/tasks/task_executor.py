@@ -1,8 +1,8 @@
-"""Runs tasks in the worker's main thread.
+"""Runs ranges of tasks in the worker's main thread, and sends their outcomes.
 
-What    Takes items of a range in small steps that grow while they are quick, so that what has not
-        begun can be taken back; sends their outcomes. invocation.py runs each of them.
-Never   runs a task that was cancelled before it began.
+The executor claims the items of a range in small steps, which grow while the tasks are quick, so
+that unstarted tasks remain available for work stealing. A task that was cancelled before it started
+never runs.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _now = time.monotonic
 _STEP_S = 0.0002
 _STEP_MAX = 256
 _TIMED_EVERY = 8
-"""Of so many single tasks a lease holder hears how long one took: that message costs more."""
+"""One in this many single tasks reports its duration, because that message costs more."""
 _PICKLE, _BLOB = outcome.PICKLE, outcome.BLOB
 
 
@@ -53,38 +53,33 @@ class _Encoded(NamedTuple):
 
 
 class TaskRunner:
-    """The tasks of one worker.
+    """Executes the tasks of one worker."""
 
-    Args:
-        workplace: of the worker.
-        interrupts: told what may be interrupted.
-        lender: told when a task that seemed to wait has ended.
-    """
-
-    def __init__(self, workplace: Worker, interrupts: Interrupts, lender: Lender) -> None:
-        self.workplace = workplace
-        self.values = values = workplace.values
+    def __init__(self, context: Worker, interrupts: Interrupts, notifier: Lender) -> None:
+        self.workplace = context
+        self.values = values = context.values
         self._interrupts = interrupts
-        self._lender = lender
+        self._lender = notifier
         self._items: tuple[tuple[bytes, int], Sequence[Any]] = ((b"", 0), [])
-        """Whose map and which, and its items, for its next range; what they refer to lives as long.
-        Not for the next map of equal items: the functions may have changed them."""
-        self.calls = TaskCalls(workplace)
+        """The id and the items of the last map batch, cached for its next range. Objects that they
+        refer to stay alive as long. Another batch with equal items cannot reuse them, because a
+        task may have mutated them."""
+        self.calls = TaskCalls(context)
         self._current: Step | None = None
         self._singles = 0
         self._pack = packer()
-        self.long_tasks = LongTasks(workplace, interrupts, self.release)
-        self._prefetch = Prefetch(workplace.runtime)
-        workplace.runtime.hooks.before_wait = self._before_wait
+        self.long_tasks = LongTasks(context, interrupts, self.release)
+        self._prefetch = Prefetch(context.runtime)
+        context.runtime.hooks.before_wait = self._before_wait
         self.surroundings = Surroundings(self._before_wait)
         values.before_fetch = self._look_ahead
 
     # -- ranges ----------------------------------------------------------------------------------
 
     def run(self, work: TaskRange) -> None:
-        """Run all items of a range that nobody takes back."""
-        workplace = self.workplace
-        queue = workplace.queue
+        """Run all items of a range that are not stolen."""
+        context = self.workplace
+        queue = context.queue
         task_class = work.task_class
         queue.running = work
         place = task_class.place
@@ -92,11 +87,11 @@ class TaskRunner:
             place = Place(task_class.resources, work.gpus, task_class.group)
             task_class.place = place
         running = Execution(work.client, work.first, task_class.name, place)
-        workplace.runtime.job.captured_group = task_class.captured
+        context.runtime.job.captured_group = task_class.captured
         current_task.main = self._interrupts.running = running
         self.values.work = work
         if work.direct:
-            workplace.runtime.timers.arm_late()  # It may be long: see requeue.py.
+            context.runtime.timers.arm_late()  # The task may be long; see requeue.py.
         try:
             items = self._load(work)
             if work.direct and work.count == 1 == task_class.returns and type(items) is list:
@@ -104,10 +99,10 @@ class TaskRunner:
             else:
                 self._run_items(work, running, items)
         except WorkerExitError as end:
-            workplace.crash(end.status)
+            context.crash(end.status)
         finally:
             queue.running = self.values.work = None
-            workplace.runtime.garbage.extend(work.held)
+            context.runtime.garbage.extend(work.held)
             self.values.let_go_ahead()
             self.surroundings.restore_streams()
             if self._prefetch.held and not queue.items:
@@ -117,36 +112,36 @@ class TaskRunner:
     def _run_items(
         self, work: TaskRange, running: Execution, items: Sequence[Any] | BaseException
     ) -> None:
-        """Run what is left of a range, in steps."""
-        workplace, lender, surroundings = self.workplace, self._lender, self.surroundings
-        # A lease holder sends few at a time, and quick ones.
+        """Run the remaining items of a range in steps."""
+        context, notifier, process_state = self.workplace, self._lender, self.surroundings
+        # A lease holder sends only a few quick tasks at a time.
         step = work.count if work.direct else 1
-        # Who has a name of its own has an event of its own.
+        # A task with its own name needs its own event.
         step_max = 1 if work.task_class.has_names else _STEP_MAX
         while True:
-            low, high = workplace.queue.claim(work, min(step, step_max))
+            low, high = context.queue.claim(work, min(step, step_max))
             if low >= high:
                 break
-            if high - low > 1 or work.direct or workplace.outbound.unsent:
-                workplace.runtime.timers.arm_late()
+            if high - low > 1 or work.direct or context.outbound.unsent:
+                context.runtime.timers.arm_late()
             if step_max == 1:
                 running.name = work.name_of(low)
             started = _now()
             self._step(work, running, items, low, high, started)
-            if surroundings.changed:
+            if process_state.changed:
                 self._tidy_up()
-            took = _now() - started
-            workplace.usage.ran(work, took)
-            if lender.is_idle:
-                lender.resumes()  # It has given up waiting, and ended.
-            if took < _STEP_S:
+            took_s = _now() - started
+            context.usage.ran(work, took_s)
+            if notifier.is_idle:
+                notifier.resumes()  # The task stopped waiting and finished.
+            if took_s < _STEP_S:
                 step = min(step * 4, _STEP_MAX)
-            elif took > _STEP_S * 4:
+            elif took_s > _STEP_S * 4:
                 step = 1
-            workplace.linger()
+            context.linger()
 
     def _run_single(self, work: TaskRange, running: Execution, calls: list[Any]) -> None:
-        """Run the one task of a lease holder, who waits for it: the reply is mostly a call's."""
+        """Run a lease holder's single task. Its outcome usually goes in the cheaper REPLIES."""
         low, high = self.workplace.queue.claim(work, 1)
         if low >= high:
             return
@@ -154,20 +149,20 @@ class TaskRunner:
         if task_class.has_names:
             running.name = work.name_of(low)
         if work.cancelled is None:
-            found = self.calls.run_one(running, task_class, calls[low])
+            result = self.calls.run_one(running, task_class, calls[low])
         else:
-            found = self.calls.cancelled(running.name, work.client, work.first + low)
-        is_special = found[0] != _PICKLE and found[0] != _BLOB
+            result = self.calls.cancelled(running.name, work.client, work.first + low)
+        is_special = result[0] != _PICKLE and result[0] != _BLOB
         ended = _now()
-        self._ran(work, low, started, ended, 1, is_special and found[0] == outcome.ERROR)
+        self._ran(work, low, started, ended, 1, is_special and result[0] == outcome.ERROR)
         self.workplace.usage.ran(work, ended - started)
         self.values.waited_s = 0.0
         outbound, busy_us = self.workplace.outbound, int((ended - started) * 1e6)
         self._singles += 1
         if busy_us > LEASED_TASK_US or not self._singles % _TIMED_EVERY:
-            outbound.results(work, low, 1, [found], is_special, busy_us)
+            outbound.results(work, low, 1, [result], is_special, busy_us)
         else:
-            outbound.reply(work.client, work.first, found, is_special)
+            outbound.reply(work.client, work.first, result, is_special)
         if self._prefetch.held:
             self._prefetch.drop((work.client, work.first))
         if self.surroundings.changed:
@@ -177,9 +172,12 @@ class TaskRunner:
         self.workplace.linger()
 
     def _tidy_up(self) -> None:
-        """The next task finds what this one has changed as it was."""
-        for what in self.surroundings.restore():
-            print(f"zray: a task has changed what can't be undone: {what}", file=sys.stderr)
+        """Undo the last task's changes to the process."""
+        for failure in self.surroundings.restore():
+            print(
+                f"zray: a task has changed process state that can't be restored: {failure}",
+                file=sys.stderr,
+            )
 
     def _load(self, work: TaskRange) -> Sequence[Any] | BaseException:
         try:
@@ -191,20 +189,21 @@ class TaskRunner:
                     if isinstance(task_class.retry_types, bytes):
                         task_class.retry_types = pickle.loads(task_class.retry_types)
                 finally:
-                    self.surroundings.keep()  # Where its job works, too, which is said but once.
+                    # Includes the job's directory, which is set only once.
+                    self.surroundings.keep()
                 task_class.function = function
                 self.workplace.usage.loaded()
             if work.mode == MODE_MAP:
-                which = (work.client, work.first)
+                batch_id = (work.client, work.first)
                 cached_map, items = self._items
-                if cached_map != which:
+                if cached_map != batch_id:
                     items = self._load_items(work)
-                    self._items = (which, items)
+                    self._items = (batch_id, items)
                 return items
             self.let_go()
             work.calls = calls = msgpack.unpackb(work.payload)
             return cast("list[Any]", calls)
-        except BaseException as error:  # Whatever it is, the caller gets it.
+        except BaseException as error:  # The caller gets any error.
             return error
 
     def _load_items(self, work: TaskRange) -> Sequence[Any]:
@@ -216,12 +215,11 @@ class TaskRunner:
 
     @property
     def keeps_items(self) -> bool:
-        """Whether the items of a map are kept for a range of it that may come."""
+        """Whether the items of a map batch are cached for its next range."""
         _cached_map, items = self._items
         return bool(items)
 
     def let_go(self) -> None:
-        """No range of the last map is to come."""
         self._items = ((b"", 0), [])
 
     def _step(
@@ -234,8 +232,10 @@ class TaskRunner:
         started: float,
     ) -> None:
         if isinstance(items, BaseException):
-            found = self.values.make_error(items, running.name)
-            self._send(work, low, [found] * (high - low) * max(1, work.task_class.returns), started)
+            result = self.values.make_error(items, running.name)
+            self._send(
+                work, low, [result] * (high - low) * max(1, work.task_class.returns), started
+            )
         elif type(items) is tuple:
             self._step_map(work, running, items, low, high, started)
         else:
@@ -244,13 +244,13 @@ class TaskRunner:
     def _send(self, work: TaskRange, low: int, outcomes: list[bytes], started: float) -> None:
         if not outcomes:
             return
-        special = any(found[0] != _PICKLE and found[0] != _BLOB for found in outcomes)
+        special = any(result[0] != _PICKLE and result[0] != _BLOB for result in outcomes)
         returns = max(1, work.task_class.returns)
         ended, count = _now(), len(outcomes) // returns
         if work.is_told_by_worker:
             failed = len(failed_items(outcomes, low, count)) if special else 0
             self._ran(work, low, started, ended, count, failed)
-        # What it waited for arguments tells nothing of how long such a task runs.
+        # The wait for arguments is not part of the task's duration.
         waited_s, self.values.waited_s = self.values.waited_s, 0.0
         busy_us = max(0, int((ended - started - waited_s) * 1e6))
         if work.superseded is not None:
@@ -259,24 +259,24 @@ class TaskRunner:
         self.workplace.outbound.results(work, low, count, outcomes, special, busy_us)
 
     def _send_heard(self, work: TaskRange, low: int, outcomes: list[bytes], busy_us: int) -> None:
-        """Send outcomes one by one, without errors of tasks that have ended elsewhere.
+        """Send outcomes one by one, omitting the errors of superseded tasks.
 
-        Such an error might reach the caller before the outcome of the other run does.
+        Such an error could reach the caller before the result of the winning attempt.
         """
         returns, outbound = max(1, work.task_class.returns), self.workplace.outbound
         for at in range(0, len(outcomes), returns):
-            item, found = low + at // returns, outcomes[at : at + returns]
-            is_error = all(each[0] == outcome.ERROR for each in found)
+            item, results = low + at // returns, outcomes[at : at + returns]
+            is_error = all(each[0] == outcome.ERROR for each in results)
             if is_error and work.superseded is not None and item in work.superseded:
                 outbound.ended_unheard(work, item, busy_us)
             else:
-                outbound.results(work, item, 1, found, True, busy_us)
-            busy_us = 0  # Of all together.
+                outbound.results(work, item, 1, results, True, busy_us)
+            busy_us = 0  # The first item carries the total.
 
     def _ran(
         self, work: TaskRange, low: int, started: float, ended: float, count: int, failed: int
     ) -> None:
-        """Note what a lease holder has sent, or what has a name: the node has no event of it."""
+        """Record the event of leased or individually named tasks, which the node does not have."""
         name, number = work.name_of(low), work.first + low
         self.workplace.events.ran(TASK, name, work.client, number, started, ended, count, failed)
 
@@ -296,22 +296,22 @@ class TaskRunner:
         step = self._current = Step(work, running, low, high, started)
         outcomes = step.outcomes
         run_one, step.calls = self.calls.run_one, calls
-        notes = self._notes_for(work, low)
+        record = self._notes_for(work, low)
         try:
             for item in range(low, high):
-                step.item = item  # Said before we look how far to go: see release().
+                step.item = item  # Published before `high` is read; see ClaimedRange.truncate().
                 if item >= step.high:
                     self.workplace.queue.unclaim(work, item)
                     break
-                if notes is not None:
-                    notes.begun(item)
+                if record is not None:
+                    record.begun(item)
                 if work.cancelled is not None and item in work.cancelled:
-                    found = self.calls.cancelled(running.name, work.client, work.first + item)
-                    outcomes.extend([found] * max(1, returns))
-                    if notes is not None:
-                        self._note_end(notes, step, item)
+                    result = self.calls.cancelled(running.name, work.client, work.first + item)
+                    outcomes.extend([result] * max(1, returns))
+                    if record is not None:
+                        self._note_end(record, step, item)
                     continue
-                # From here on a cancel finds the task running; it began when it was claimed.
+                # From here on, a cancellation finds the task running.
                 running.number = work.first + item
                 if running.children:
                     running.children = None
@@ -319,8 +319,8 @@ class TaskRunner:
                     outcomes.append(run_one(running, task_class, calls[item]))
                 else:
                     outcomes.extend(self.calls.run_many(running, task_class, calls[item]))
-                if notes is not None:
-                    self._note_end(notes, step, item)
+                if record is not None:
+                    self._note_end(record, step, item)
                 if self._prefetch.held:
                     self._prefetch.drop((running.client, running.number))
         finally:
@@ -329,10 +329,10 @@ class TaskRunner:
             self._send(work, step.low, outcomes, step.started)
 
     def held_up(self) -> None:
-        """The running task takes long: what ended before it is sent (background thread).
+        """Send the results that finished before a long-running task (I/O thread).
 
-        What was claimed with it is let go of. A quick one would else end unseen, and one that is
-        long hold it up: with the next claim somebody looks again.
+        The rest of the step is unclaimed too. Otherwise a quick task in it could finish unnoticed
+        and be delayed by a long one; claiming it again arms the timer for another check.
         """
         with self.workplace.queue.lock:
             step = self._current
@@ -345,14 +345,14 @@ class TaskRunner:
             self.release()
 
     def _send_list_so_far(self, step: Step) -> None:
-        """Send values of a map. The caller holds the queue's lock."""
+        """Send the finished values of a map. The caller holds the queue's lock."""
         values = step.values[step.sent :]
         if values and self._send_list(step.work, step.low + step.sent, values, step.started):
             step.sent += len(values)
             step.started = _now()
 
     def release(self) -> None:
-        """Others may take what was claimed together with the running task (background thread)."""
+        """Unclaim the items after the running task, so that they can be stolen (I/O thread)."""
         queue = self.workplace.queue
         with queue.lock:
             step = self._current
@@ -361,9 +361,9 @@ class TaskRunner:
                 queue.unclaim(step.work, low)
 
     def _before_wait(self) -> None:
-        """A task is about to wait, perhaps for one that was claimed together with it.
+        """Send the finished results and unclaim the unstarted items, before a task blocks.
 
-        So what has ended is sent, and what has not begun can be taken back.
+        The task may be waiting for another task of the same step.
         """
         step = self._current
         if step is None or threading.get_ident() != self.workplace.main_thread:
@@ -386,46 +386,46 @@ class TaskRunner:
                 step.started = _now()
 
     def _send_so_far(self, step: Step, count: int) -> None:
-        """Send the first outcomes. The caller holds the queue's lock."""
+        """Send the first `count` outcomes. The caller holds the queue's lock."""
         outcomes = step.take(count)
         self._send(step.work, step.low, outcomes, step.started)
         step.low += len(outcomes) // max(1, step.work.task_class.returns)
         step.started = _now()
 
-    # -- what must not run twice -----------------------------------------------------------------
+    # -- At-most-once execution ------------------------------------------------------------------
 
     def _notes_for(self, work: TaskRange, low: int) -> TaskNotes | None:
-        """Return where it is noted what runs, and what came of it; None: it may run again."""
+        """Return the record of starts and outcomes for these tasks, or None if they may rerun."""
         if not work.task_class.runs_once or work.direct:
             return None
-        notes = self.workplace.notes.tasks
+        record = self.workplace.notes.tasks
         self.forget_sent()
-        notes.open(work.client, work.first, low)
-        return notes
+        record.open(work.client, work.first, low)
+        return record
 
     def forget_sent(self) -> None:
-        """Outcomes that have left this process need no note."""
-        notes = self.workplace.notes.tasks
-        if notes.has_outcomes and self.workplace.has_sent_all:
-            notes.clear()
+        """Clear the recorded outcomes after they have left this process."""
+        record = self.workplace.notes.tasks
+        if record.has_outcomes and self.workplace.has_sent_all:
+            record.clear()
 
-    def _note_end(self, notes: TaskNotes, step: Step, item: int) -> None:
+    def _note_end(self, record: TaskNotes, step: Step, item: int) -> None:
         packed = self._pack(step.outcomes[-max(1, step.work.task_class.returns) :])
-        if not notes.ended(step.work.client, step.work.first, item, packed):
+        if not record.ended(step.work.client, step.work.first, item, packed):
             with self.workplace.queue.lock:
                 self._send_so_far(step, len(step.outcomes))
             self.workplace.runtime.sender.flush()
             self.forget_sent()
-            notes.has_left(item)
+            record.has_left(item)
 
     def forget_batch(self) -> None:
-        """In a copy of this process that a task has forked: nothing follows the running item."""
-        self.workplace.queue.lock = threading.RLock()  # Its holder may be a thread we don't have.
+        """Ensure, in a child that a task has forked, that no item follows the running one."""
+        self.workplace.queue.lock = threading.RLock()  # Its holder may not exist in the child.
         if self._current is not None and self._current.batch is not None:
             self._current.batch.clear()
 
     def next_calls(self, count_max: int) -> list[bytes]:
-        """Return the arguments of the tasks behind the running one (main thread)."""
+        """Return the arguments of the tasks after the running one (main thread)."""
         step = self._current
         if step is None:
             return []
@@ -433,7 +433,7 @@ class TaskRunner:
         return list(step.calls[item + 1 : step.work.high][:count_max])
 
     def _look_ahead(self) -> None:
-        """The running task's arguments have to be fetched: so, it seems, have the next ones'."""
+        """Prefetch the next tasks' arguments, because those of the running task are remote."""
         step = self._current
         if step is None or not step.calls or threading.get_ident() != self.workplace.main_thread:
             return
@@ -449,9 +449,9 @@ class TaskRunner:
         )
 
     def cancel_waiting(self, work: TaskRange, item: int) -> None:
-        """An item that has not begun was cancelled: say so at once, not when its turn comes."""
-        found = self.calls.cancelled(work.name_of(item), work.client, work.first + item)
-        self.workplace.outbound.cancelled(work, item, found)
+        """Report the cancellation of an unstarted item at once, without waiting for its turn."""
+        result = self.calls.cancelled(work.name_of(item), work.client, work.first + item)
+        self.workplace.outbound.cancelled(work, item, result)
 
     # -- map -------------------------------------------------------------------------------------
 
@@ -464,7 +464,7 @@ class TaskRunner:
         high: int,
         started: float,
     ) -> None:
-        """Call the function for each item; all values leave as one list where none is special."""
+        """Call the function for each item. Plain values are sent together as one list."""
         task_class = work.task_class
         step = Step(work, running, low, high, started)
 
@@ -474,8 +474,8 @@ class TaskRunner:
         while step.low < step.high:
             low = step.low
             if work.cancelled is not None and low in work.cancelled:
-                found = self.calls.cancelled(running.name, work.client, work.first + low)
-                self._send(work, low, [found], step.started)
+                result = self.calls.cancelled(running.name, work.client, work.first + low)
+                self._send(work, low, [result], step.started)
                 step.low, step.started = low + 1, _now()
                 continue
             end = (
@@ -495,7 +495,7 @@ class TaskRunner:
             try:
                 invoke_each(task_class.function, batch, values, encode)
             except BaseException as error:
-                # The failed item's number is at(), so its value must be counted out last.
+                # at() must still name the failed item, so `running.values` is reset afterwards.
                 failed = self._failed_item(step, error)
             finally:
                 with self.workplace.queue.lock:
@@ -521,7 +521,7 @@ class TaskRunner:
             raise
 
     def _send_rest(self, step: Step, values: list[Any]) -> None:
-        """Send those values of a map that were not sent while an item took long."""
+        """Send the values of a map that were not already sent during a long item."""
         low, rest = step.low + step.sent, values[step.sent :]
         if rest:
             self._send_values(step.work, step.running, low, rest, step.started)

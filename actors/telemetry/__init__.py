@@ -1,12 +1,11 @@
-"""Logs, events, statistics and debugging of a worker.
+"""The logs, events, statistics and debugging tools of a worker.
 
 Files (P = pure state machine, S = does I/O):
-
-    events.py           S  what ran here past the node, on its way to the timeline
-    task_stats.py       S  sums of that by function, and what was raised
-    resource_usage.py   S  CPU time and memory of what runs long
-    stack_dump.py       S  what runs and waits here, for people who ask
-    log_prefix.py       S  the names of tasks and actors before what they print
-    breakpoint_hook.py  S  breakpoint() waits for `zray-node debug`
-    debugger.py         S  what it opens
+    events.py           S  records the runs that bypass the node, for the timeline
+    task_stats.py       S  totals by function, and errors by kind
+    resource_usage.py   S  measures the CPU time and peak memory of long runs
+    stack_dump.py       S  lists running and queued work for the state API
+    log_prefix.py       S  prefixes printed lines with the name of their task or actor
+    breakpoint_hook.py  S  makes breakpoint() wait for `zray-node debug`
+    debugger.py         S  pdb over a Unix socket
 """

@@ -1,7 +1,6 @@
-"""breakpoint() in a task or an actor: where there is no terminal, somebody attaches.
+"""Makes breakpoint() in a task or actor wait for `zray-node debug`, unless it is overridden.
 
-What    install() has breakpoint() wait for `zray-node debug` (debugger.py).
-Never   is in the way where PYTHONBREAKPOINT names another debugger, or none.
+A worker has no terminal. If PYTHONBREAKPOINT is set, Python's own hook is used.
 """
 
 from __future__ import annotations
@@ -14,8 +13,6 @@ from zray.client.core_worker import Runtime
 
 
 def install(runtime: Runtime) -> None:
-    """Take over breakpoint() in this worker."""
-
     def wait(*args: Any, **kwargs: Any) -> Any:
         if os.environ.get("PYTHONBREAKPOINT"):
             return sys.__breakpointhook__(*args, **kwargs)

@@ -1,8 +1,7 @@
-"""The debugger that breakpoint() opens in a worker, for who attaches to it.
+"""The remote pdb that breakpoint() opens in a worker. It is imported only on first use.
 
-What    A worker has no terminal. So breakpoint() listens on a socket in the node's folder, which is
-        this user's alone, says how to attach, and waits. Who detaches lets the program go on.
-Never   is imported before somebody calls breakpoint().
+It listens on a socket in the node's directory, which only this user can access, prints how to
+attach, and waits. The program continues if the client detaches.
 """
 
 from __future__ import annotations
@@ -19,16 +18,11 @@ from zray.client.core_worker import Runtime
 from zray.host.node_directory import BREAKPOINT
 
 _LOOK_S = 0.2
-"""A cancelled task does not wait for a debugger any longer."""
+"""The interval at which the wait checks whether its task was cancelled."""
 
 
 def wait_for_debugger(runtime: Runtime, frame: FrameType) -> None:
-    """Have somebody debug `frame` from its next line on.
-
-    Args:
-        runtime: of this worker.
-        frame: that of who has called breakpoint().
-    """
+    """Wait for a client to attach, and debug `frame` from its next line."""
     path = os.path.join(runtime.connection.directory, f"{os.getpid()}{BREAKPOINT}")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
@@ -51,11 +45,11 @@ def wait_for_debugger(runtime: Runtime, frame: FrameType) -> None:
 
 
 class _Debugger(Pdb):
-    """pdb at the other end of a connection, which ends when the program is to run on."""
+    """pdb over a socket connection, which is closed when the debugging ends."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
-        # Two streams: one for both ways forgets what it has read when it writes.
+        # Separate streams, because a read-write text stream drops buffered input on a write.
         self._streams: tuple[TextIO, TextIO] = (
             connection.makefile("r", encoding="utf-8", errors="replace"),
             connection.makefile("w", encoding="utf-8", errors="replace"),
@@ -66,30 +60,30 @@ class _Debugger(Pdb):
         self.prompt = "(zray) "
 
     def cmdloop(self, intro: Any = None) -> None:
-        """Take commands until one lets the program run; a cancelled task takes no more."""
+        """Read commands until one resumes the program, or the task is cancelled."""
         try:
             super().cmdloop(intro)
         except (KeyboardInterrupt, OSError) as error:
             if isinstance(error, KeyboardInterrupt):
                 self.set_quit()
-            else:  # Who was attached is gone.
+            else:  # The client has disconnected.
                 self.clear_all_breaks()
                 self.set_continue()
 
     def do_EOF(self, _argument: str) -> bool:
-        """Let the program go on without breakpoints: who was attached has left."""
+        """Continue without breakpoints, because the client has detached."""
         self.clear_all_breaks()
         self.set_continue()
         return True
 
     def set_continue(self) -> None:
-        """Run on; where no breakpoint is left nobody is needed at the other end."""
+        """Continue, and close the connection if no breakpoints are left."""
         super().set_continue()
         if not self.breaks:
             self._close()
 
     def set_quit(self) -> None:
-        """End what runs, with BdbQuit."""
+        """Raise BdbQuit in the debugged code, and close the connection."""
         super().set_quit()
         self._close()
 
@@ -98,5 +92,5 @@ class _Debugger(Pdb):
             try:
                 stream.close()
             except OSError:
-                pass  # It was closed there first, and what was not read is of no use.
+                pass  # The client closed first, so unread output is useless.
         self._connection.close()

@@ -1,12 +1,8 @@
-"""What this worker ran that the node did not see: leased tasks and calls of actors.
+"""Records the runs that the node does not see: leased tasks and actor calls.
 
-What    EventBuffer keeps a row for each run. Stretch makes one row of quick calls that follow each
-        other, and takes no time for each of them. Events packs the rows and sends them as EVENTS,
-        with their sums by function and what was raised: half a second after the first of them,
-        when the node asks, and at the worker's end.
-Never   lets a run wait: what does not fit is dropped and counted. Nothing wakes where nothing ran.
-Spec    docs/explanation/architecture.md, "The GCS and lineage"; brokers/telemetry/events.py, its
-        ring.
+Events are sent with their totals by function and their errors: half a second after the first one,
+when the node requests them, and when the worker exits. Recording never blocks a run. Events that do
+not fit are dropped, but still counted, so the totals are exact. An idle worker sets no timer.
 """
 
 from __future__ import annotations
@@ -39,24 +35,23 @@ TASK = "task_executed"
 CALL = "call_executed"
 
 _LONG_S = 0.001
-"""Runs of this length are kept when the room for shorter ones has gone."""
+"""Runs at least this long are still recorded after the space for short ones is used up."""
 
 _ERRORS_TOGETHER = 32
-"""Kinds of errors in one message."""
+"""The number of error kinds in one message."""
 
 Row = tuple[str, str, bytes, int, float, float, int, int]
-"""(kind, name, client, number of the first, began, ended, count, how many of them raised)."""
+"""(kind, name, client, first number, start, end, count, number of failures)."""
 
 
 class EventBuffer:
-    """Rows that wait to be sent. Any thread calls ran(), one at a time take().
+    """The unsent events. Any thread may call record(), but only one at a time take().
 
-    There is no lock: a row is added in one step, and only take() removes any.
+    It needs no lock, because appending is atomic and only take() removes rows.
 
     Args:
-        rows_max: rows kept between two take(), a quarter of them for long runs; what runs beyond
-            them is counted.
-        remind: called (by the running thread) with the first run after a take().
+        rows_max: the capacity, of which a quarter is reserved for long runs.
+        remind: called by the recording thread for the first run after a take().
     """
 
     def __init__(self, rows_max: int, remind: Callable[[], None]) -> None:
@@ -67,9 +62,9 @@ class EventBuffer:
         self._reminded = False
         self._dropped = 0
         self._missed: dict[tuple[str, str], Totals] = {}
-        """Runs without a row, as sums that only grow: any thread adds to them."""
+        """The cumulative totals of the runs that got no row. Any thread adds to them."""
         self._told: dict[tuple[str, str], Totals] = {}
-        """What of these missed() has returned."""
+        """The part of those totals that missed() has already returned."""
 
     def ran(
         self,
@@ -82,17 +77,14 @@ class EventBuffer:
         count: int = 1,
         failed: int = 0,
     ) -> None:
-        """Note that user code has run.
+        """Record a run of user code.
 
         Args:
             kind: TASK or CALL.
-            name: of the function or method.
-            client: whose task or call it was.
-            number: that of the task or call, the first of ``count``.
-            began: seconds of time.monotonic().
-            ended: the same.
-            count: how many tasks or calls ran.
-            failed: how many of them raised.
+            number: the number of the first of `count` tasks or calls.
+            began: the start in time.monotonic().
+            ended: the end in time.monotonic().
+            failed: the number of them that raised.
         """
         rows = self._rows
         if len(rows) < self._crowded or self._has_room(ended - began):
@@ -100,7 +92,7 @@ class EventBuffer:
         else:
             self._dropped += count
             self._miss(kind, name, count, failed, ended - began)
-        # Behind the append: take() clears it before it looks at the rows.
+        # After the append, because take() clears the flag before it reads the rows.
         if not self._reminded:
             self._reminded = True
             self._remind()
@@ -109,29 +101,29 @@ class EventBuffer:
         return duration_s >= _LONG_S and len(self._rows) < self._rows_max
 
     def _miss(self, kind: str, name: str, count: int, failed: int, busy_s: float) -> None:
-        sums = self._missed.get((kind, name))
-        if sums is None:
+        totals = self._missed.get((kind, name))
+        if totals is None:
             if len(self._missed) >= FUNCTIONS_COUNTED_MAX:
                 name = OTHER
-            sums = self._missed.setdefault((kind, name), Totals())
-        sums.ran += count
-        sums.failed += failed
-        sums.busy_s += busy_s
+            totals = self._missed.setdefault((kind, name), Totals())
+        totals.ran += count
+        totals.failed += failed
+        totals.busy_s += busy_s
 
     def missed(self) -> list[Run]:
-        """Return the sums of the runs that have had no row since it was asked last."""
-        found: list[Run] = []
-        for (kind, name), sums in list(self._missed.items()):
-            now = Totals(sums.ran, sums.failed, sums.busy_s)
-            told = self._told.get((kind, name), Totals())
-            if now.ran > told.ran:
+        """Return the totals of the runs that got no row since the last call."""
+        runs: list[Run] = []
+        for (kind, name), totals in list(self._missed.items()):
+            now = Totals(totals.ran, totals.failed, totals.busy_s)
+            reported = self._told.get((kind, name), Totals())
+            if now.ran > reported.ran:
                 self._told[kind, name] = now
-                ran, failed = now.ran - told.ran, now.failed - told.failed
-                found.append((name, kind == CALL, ran, failed, now.busy_s - told.busy_s))
-        return found
+                ran, failed = now.ran - reported.ran, now.failed - reported.failed
+                runs.append((name, kind == CALL, ran, failed, now.busy_s - reported.busy_s))
+        return runs
 
     def take(self) -> tuple[list[Row], int]:
-        """Return the rows and how many runs are in none, and forget them."""
+        """Remove and return the rows, and the number of runs that were dropped."""
         self._reminded = False
         count = len(self._rows)
         rows = self._rows[:count]
@@ -141,36 +133,35 @@ class EventBuffer:
 
 
 class Stretch:
-    """Quick calls of one method that one thread runs one after the other: one row for all.
+    """Coalesces consecutive quick calls of one method in one thread into a single event.
 
-    Two looks at the clock and a row for each call would be a tenth of the cost of calls that
-    wait in a queue. Whoever runs them begins a stretch where ``name`` is another one, counts its
-    calls in ``count``, and closes it when it is 0.3 ms old, when nothing is left to run, or when
-    a call has raised.
+    Two clock readings and a row for each call would be a tenth of the cost of a queued call. The
+    executor begins a span when `name` changes and increments `count` for each call. It closes the
+    span after 0.3 ms, when the queue is empty, or when a call raises.
 
     Args:
-        ran: where the row goes: EventBuffer.ran.
+        record: receives the row; see EventBuffer.record().
     """
 
     __slots__ = ("_client", "_number", "_ran", "began", "count", "name")
 
-    def __init__(self, ran: Callable[..., None]) -> None:
-        self._ran = ran
+    def __init__(self, record: Callable[..., None]) -> None:
+        self._ran = record
         self._client = b""
         self._number = 0
         self.name = ""
-        """The method's; empty: there is no stretch."""
+        """The method's name, or "" if no span is open."""
         self.began = 0.0
         self.count = 0
 
     def begin(self, name: str, client: bytes, number: int, now: float) -> None:
-        """A call of another method than the last one begins (the caller counts it)."""
+        """Close any open span and begin one for another method. The caller counts the call."""
         if self.count:
             self.close(now)
         self.name, self._client, self._number, self.began = name, client, number, now
 
     def close(self, now: float, *, failed: bool = False) -> None:
-        """No call of it runs any more; the last one may have raised."""
+        """Record the open span, if any. `failed` means that its last call raised."""
         if self.count:
             client, number, count, self.count = self._client, self._number, self.count, 0
             self._ran(CALL, self.name, client, number, self.began, now, count, int(failed))
@@ -178,7 +169,7 @@ class Stretch:
 
 
 class Events:
-    """The events of one worker: a buffer, and its way to the node."""
+    """Buffers the events of one worker and sends them to the node."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -189,45 +180,45 @@ class Events:
         self.ran = self.buffer.ran
         self.tally = Tally()
         self.usage: Usage | None = None
-        """Set in a worker: what a program that serves actors uses is its own affair."""
+        """Set only in a worker. An embedding program's usage is not measured."""
         self._used: list[list[Any]] = []
         self.stretch = Stretch(self.ran)
-        """That of the main thread."""
+        """The main thread's span."""
 
     def _first(self) -> None:
         self._runtime.timers.report_in(EVENTS_LINGER_S)
 
     def raised(self, error: BaseException, where: str) -> None:
-        """User code has raised this in a function or method (any thread)."""
+        """Record an exception from user code (any thread)."""
         if self.tally.raised(error, where):
             self._first()
 
     def used(self, name: str, is_class: bool, used: list[int]) -> None:
-        """A function or class has used this: it goes with the next events."""
+        """Queue the resource usage of a function or class for the next report."""
         if len(self._used) < USES_TOLD_MAX:
             self._used.append([name[:FUNCTION_NAME_CHARACTERS_MAX], is_class, *used])
 
-    def send(self, question: int | None = None) -> None:
-        """Send what has gathered (any thread).
+    def send(self, request_id: int | None = None) -> None:
+        """Send the buffered events (any thread).
 
         Args:
-            question: of an EVENTS_WANTED: answered even where there is nothing to send.
+            request_id: the id of an EVENTS_REQUEST, which is answered even if there are no events.
         """
         with self._sending:
-            for _part in self.send_in_parts(question):
+            for _part in self.send_in_parts(request_id):
                 continue
 
-    def send_in_parts(self, question: int | None = None) -> Iterator[None]:
-        """Do the same, and let the caller do something else between two messages."""
+    def send_in_parts(self, request_id: int | None = None) -> Iterator[None]:
+        """Do as send() does, but yield between messages."""
         self._runtime.send_reports()
         rows, dropped = self.buffer.take()
-        # One offset for all of them: the wall clock may be set while they wait.
+        # Use one offset for all rows, because the wall clock may be adjusted meanwhile.
         offset = time.time() - time.monotonic()
-        call = self._runtime.sender.notify
+        notify = self._runtime.sender.notify
         for at in range(0, len(rows), EVENTS_BATCH_MAX):
-            # In parts: the thread that runs user code must not wait for the packing of all.
+            # Pack in parts, so that user code does not wait for the GIL for long.
             part = rows[at : at + EVENTS_BATCH_MAX]
-            call(
+            notify(
                 messages.EVENTS, self._pack(part, offset), _tally(0, summed(map(_run, part))), None
             )
             yield
@@ -239,14 +230,14 @@ class Events:
             )
         if self._used:
             used, self._used = self._used, []
-            call(messages.EVENTS, b"", [*_tally(0, []), used], None)
+            notify(messages.EVENTS, b"", [*_tally(0, []), used], None)
         errors, left_out = self.tally.take()
         for at in range(0, len(errors), _ERRORS_TOGETHER):
-            part_of_errors = errors[at : at + _ERRORS_TOGETHER]
-            call(messages.EVENTS, b"", _tally(0, [], part_of_errors), None)
-        if dropped or left_out or question is not None:
+            error_rows = errors[at : at + _ERRORS_TOGETHER]
+            notify(messages.EVENTS, b"", _tally(0, [], error_rows), None)
+        if dropped or left_out or request_id is not None:
             missed = summed(self.buffer.missed())
-            call(messages.EVENTS, b"", _tally(dropped, missed, [], left_out), question)
+            notify(messages.EVENTS, b"", _tally(dropped, missed, [], left_out), request_id)
 
     def _pack(self, rows: list[Row], offset: float) -> bytes:
         worker, pid = self._worker, self._pid
@@ -278,5 +269,5 @@ def _run(row: Row) -> Run:
 def _tally(
     dropped: int, functions: list[Any], errors: list[Any] | None = None, left_out: int = 0
 ) -> list[Any]:
-    """Return the field of EVENTS that is_tally() describes."""
+    """Return the field of EVENTS that is_task_stats() validates."""
     return [dropped, functions, errors or [], left_out]

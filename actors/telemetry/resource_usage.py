@@ -1,8 +1,7 @@
-"""What the tasks and actors of this worker use: CPU time, and memory at most.
+"""Measures the CPU time and the peak memory of this worker's tasks and actors.
 
-What    Usage looks at the process when something long has ended. What quick tasks between two looks
-        took is taken off: they are not worth a look, which costs as much as ten of them.
-Never   takes a plain task more than an addition, or looks into what a task does.
+The process is sampled only after a long run, because a sample costs as much as ten quick tasks. A
+quick task only adds to a total, which is subtracted from the next sample.
 """
 
 from __future__ import annotations
@@ -16,17 +15,18 @@ from zray._records import frozen
 from ..work_queue import TaskRange
 
 MEASURED_S = 0.05
-"""A look takes 0.02 to 0.06 ms. And what ends sooner can't take much memory."""
+"""The shortest run that is measured. A sample takes 0.02 to 0.06 ms, and shorter runs cannot use
+much memory."""
 _QUICK_SHARE = 0.25
-"""Where quick tasks took more than this of the long one's time, its CPU time is a guess."""
+"""If quick tasks took more than this share of a long one's time, its CPU time is unreliable."""
 _CPU_KNOWN_S = 0.005
-"""Of what is quicker most CPU time goes into reading the call and answering it."""
+"""In a shorter run, most of the CPU time goes into reading the call and replying."""
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 @frozen
 class Reading:
-    """What a process has used: CPU time since it began, memory now and at most since the last."""
+    """A process's total CPU time, its current memory, and its peak since the last reading."""
 
     cpu_s: float
     memory_bytes: int
@@ -34,61 +34,60 @@ class Reading:
 
 
 def read_process() -> Reading:
-    """Read this process, with the children that it has waited for, and begin a new peak."""
+    """Sample this process and its reaped children, and reset the peak."""
     own = resource.getrusage(resource.RUSAGE_SELF)
-    theirs = resource.getrusage(resource.RUSAGE_CHILDREN)
-    cpu_s = own.ru_utime + own.ru_stime + theirs.ru_utime + theirs.ru_stime
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    cpu_s = own.ru_utime + own.ru_stime + children.ru_utime + children.ru_stime
     try:
         with open("/proc/self/statm", "rb") as file:
             resident, shared = (int(pages) * _PAGE_BYTES for pages in file.read().split()[1:3])
         with open("/proc/self/clear_refs", "wb", buffering=0) as file:
             file.write(b"5")
     except OSError:
-        return Reading(cpu_s, 0, 0)  # No Linux, or one that says nothing.
-    # What it shares is the store's, and files. It is mostly still mapped when its task has ended.
+        return Reading(cpu_s, 0, 0)  # This kernel does not report memory.
+    # Shared pages belong to the store or to files, and usually stay mapped after the task.
     private = resident - shared
     return Reading(cpu_s, private, max(private, own.ru_maxrss * 1024 - shared))
 
 
 class Usage:
-    """That of one worker. One thread at a time has it looked at.
+    """Measures one worker. Only one thread at a time may use it.
 
     Args:
-        tell: called with what something has used that the node has not counted: a task of who has a
-            lease, or the calls of an actor. (name, whether it is a class, that)
-        read: reads the process.
+        report: called with (name, is a class, usage) for runs that the node does not track: leased
+            tasks and actor calls.
     """
 
     def __init__(
         self,
-        tell: Callable[[str, bool, list[int]], None],
+        report: Callable[[str, bool, list[int]], None],
         read: Callable[[], Reading] = read_process,
     ) -> None:
-        self._tell = tell
+        self._tell = report
         self._read = read
         self._last = read()
         self._quick_s = 0.0
         self._class = ""
         self._calls_s = 0.0
-        """Since the last look, of calls to one class."""
+        """The time spent in calls to one class since the last sample."""
         self._name = ""
         self._before_bytes = self._last.memory_bytes
-        """What the worker had before the function that ran last: others may have left much."""
+        """The memory in use before the latest function, which earlier ones may have left."""
 
     def loaded(self) -> None:
-        """Code was loaded: its imports take CPU time, and are no run of it."""
+        """Exclude the CPU time of loading code, whose imports are not part of any run."""
         last = self._last
         self._last = Reading(self._read().cpu_s, last.memory_bytes, last.peak_bytes)
         self._quick_s = 0.0
 
     def ran(self, work: TaskRange, took_s: float) -> None:
-        """Some tasks of a range have ended, and took so long together."""
+        """Account for finished tasks of a range that took `took_s` in total."""
         task_class = work.task_class
         if took_s < MEASURED_S:
             if not task_class.looks_left:
                 self._quick_s += took_s
                 return
-            task_class.looks_left -= 1  # Its next ones are placed by what these use.
+            task_class.looks_left -= 1  # The usage of the first runs sizes the later ones.
         took_us, cpu_us, peak_bytes = self._look(task_class.name, took_s)
         used = [took_us, -1 if took_s < _CPU_KNOWN_S else cpu_us, peak_bytes]
         if work.direct:
@@ -99,7 +98,7 @@ class Usage:
             work.used = used
 
     def called(self, calls: Iterable[tuple[str, float]]) -> None:
-        """Methods of actors have run: (Class.method, seconds) each."""
+        """Account for finished actor calls, given as (Class.method, seconds)."""
         names, busy_s = set(), 0.0
         for name, took_s in calls:
             names.add(name.rpartition(".")[0])
@@ -110,7 +109,7 @@ class Usage:
         if names or name != self._class:
             self._quick_s += self._calls_s
             self._class, self._calls_s = name, 0.0
-        if names:  # Of several in one process nobody can tell.
+        if names:  # The usage of several classes cannot be separated.
             self._quick_s += busy_s
             return
         self._calls_s += busy_s
@@ -119,7 +118,7 @@ class Usage:
             self._tell(name, True, self._look(name, took_s))
 
     def _look(self, name: str, took_s: float) -> list[int]:
-        """Return [microseconds it took, those of CPUs or -1, bytes at most]."""
+        """Return [elapsed microseconds, CPU microseconds or -1, peak bytes]."""
         last, self._last = self._last, self._read()
         quick_s, self._quick_s = self._quick_s, 0.0
         if name != self._name:

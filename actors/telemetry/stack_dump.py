@@ -1,8 +1,8 @@
-"""What runs in this worker and what waits in it, for people who ask.
+"""Lists the running and queued work of this worker, with stacks, for the state API.
 
-What    Read from the frames of its threads and from its queues, when somebody asks: a run costs
-        nothing for it. Tasks and calls of actors, since when, and their stacks.
-Never   runs user code or waits for a thread that does.
+The information is read on request from the threads' frames and from the queues, so it costs a run
+nothing. This depends on the names of some local variables in the executors. It never runs user code
+or waits for a thread that does.
 """
 
 from __future__ import annotations
@@ -33,29 +33,24 @@ _TASK_CODES = (
 _CALL_CODE = CallRunner.execute.__code__
 _INIT_CODE = ActorRunner._make.__code__
 _READ_S = 0.2
-"""The time for reading the inbox: the node waits for the answer for PROCESS_STATE_S."""
+"""The time limit for reading the transport. The node waits PROCESS_STATE_S for the reply."""
 
 
 class Running:
-    """What one worker has to say of its work.
+    """Describes the work of one worker."""
 
-    Args:
-        workplace: of this worker.
-        actors: that live in it.
-    """
-
-    def __init__(self, workplace: Workplace, actors: ActorRunner) -> None:
-        self._workplace = workplace
+    def __init__(self, context: Workplace, actors: ActorRunner) -> None:
+        self._workplace = context
         self._actors = actors
 
     def details(self, threads: dict[int, FrameType], stacks: bool) -> dict[str, Any]:
-        """Return what runs and what waits (the background thread calls it).
+        """Return the running and the queued work (I/O thread).
 
         Args:
             threads: the innermost frame of each thread.
-            stacks: whether to say where each run is.
+            stacks: whether to include the stack of each run.
         """
-        # What lies unread in the inbox waits as well.
+        # Unread messages count as queued work too.
         runtime, until = self._workplace.runtime, time.monotonic() + _READ_S
         while not runtime.receiver.read_pending(ROWS_MAX) and time.monotonic() < until:
             continue
@@ -71,10 +66,10 @@ class Running:
             "unread": self._workplace.outbound.stalled()[:ROWS_MAX],
         }
 
-    # -- what runs -------------------------------------------------------------------------------
+    # -- Running work ----------------------------------------------------------------------------
 
     def _of_thread(self, frame: FrameType, stacks: bool) -> Iterator[dict[str, Any]]:
-        """Yield what a thread runs: at most one task or call, the innermost."""
+        """Yield the innermost task or call that a thread is running, if any."""
         innermost: FrameType | None = frame
         while frame is not None:
             code = frame.f_code
@@ -90,21 +85,21 @@ class Running:
                 return
             frame = frame.f_back
 
-    def _of_frame(self, code: Any, found: dict[str, Any]) -> dict[str, Any] | None:
-        running = found.get("running")
+    def _of_frame(self, code: Any, frame_locals: dict[str, Any]) -> dict[str, Any] | None:
+        running = frame_locals.get("running")
         now = time.monotonic()
         if code in _TASK_CODES:
-            step, work = found.get("step"), found["work"]
-            began = found["started"] if step is None else step.started
-            return _run(found["running"], now - began, direct=work.direct)
+            step, work = frame_locals.get("step"), frame_locals["work"]
+            began = frame_locals["started"] if step is None else step.started
+            return _run(frame_locals["running"], now - began, direct=work.direct)
         if code is _INIT_CODE:
-            start = found["start"]
-            instance = found["instance"].running
+            start = frame_locals["start"]
+            instance = frame_locals["instance"].running
             return {**_run(instance, None, direct=True), "task": start.actor, "actor": start.actor}
         if not isinstance(running, Execution):
-            return None  # It is about to begin.
-        stretch, began = found.get("stretch"), found.get("began", 0.0)
-        since = stretch.began if stretch is not None and stretch.count else began
+            return None  # The call is about to start.
+        span, began = frame_locals.get("span"), frame_locals.get("began", 0.0)
+        since = span.began if span is not None and span.count else began
         return _run(running, now - since if since else None, direct=True)
 
     def _of_loop(self, stacks: bool) -> Iterator[dict[str, Any]]:
@@ -116,7 +111,7 @@ class Running:
                 row["waits_for"] = []
             yield row
 
-    # -- what waits ------------------------------------------------------------------------------
+    # -- Queued work -----------------------------------------------------------------------------
 
     def _queued(self) -> list[dict[str, Any]]:
         actors = self._actors

@@ -1,8 +1,7 @@
-"""What a worker ran and what was raised in it, summed up by function until its node is told.
+"""Totals by function, and the errors of user code grouped by kind, for reports to the node.
 
-What    Tally counts the runs that the node does not see, those without an event too, and keeps
-        what user code has raised, whoever asks for the outcome: alike errors are one row.
-Never   costs a run anything: it counts when events leave, and looks at errors alone.
+A successful run costs nothing here, because totals are computed when events are sent. An error is
+recorded whether or not its caller retrieves it.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from zray.protocol.limits import (
 )
 
 Run = tuple[str, bool, int, int, float]
-"""(name, whether it is a call of an actor, how many ran, how many of these raised, seconds)."""
+"""(name, whether it is an actor call, number of runs, number of failures, seconds)."""
 
 
 @define
@@ -48,7 +47,7 @@ class Totals:
 
 
 class Tally:
-    """The sums of one worker since its node was told last. Any thread calls raised()."""
+    """The errors of one worker since its last report. Any thread may call record()."""
 
     def __init__(self) -> None:
         self._noting = Lock()
@@ -56,70 +55,69 @@ class Tally:
         self._left_out = 0
 
     def raised(self, error: BaseException, where: str) -> bool:
-        """Note what user code has raised; returns whether it is the first since take().
+        """Record an exception from user code; return whether it is the first since take().
 
         Args:
-            error: with its traceback.
-            where: the function or method.
+            where: the name of the function or method.
         """
         if isinstance(error, TaskCancelledError):
-            return False  # Somebody wanted it so.
+            return False  # A cancellation is intentional.
         kind = _kind(error)
-        alike = (where, kind, _place(error.__traceback__))
+        group_key = (where, kind, _place(error.__traceback__))
         with self._noting:
-            if alike in self._errors or len(self._errors) >= ERROR_KINDS_MAX:
-                return self._note(alike, ("", ""))
-        # Outside of the lock: the exception's own code says what it is. And before there is a row:
-        # one without its traceback could leave.
+            if group_key in self._errors or len(self._errors) >= ERROR_KINDS_MAX:
+                return self._note(group_key, ("", ""))
+        # Format outside of the lock, because that runs the exception's own code, and before the row
+        # exists, so that it cannot be sent without its traceback.
         report = TaskError.from_exception(error, function_name=where, pid=0, node_id="")
         text = report.traceback_text.encode(errors="replace")[-ERROR_TRACEBACK_BYTES_MAX:]
-        told = (_message(report.summary, kind), text.decode(errors="ignore"))
+        details = (_message(report.summary, kind), text.decode(errors="ignore"))
         with self._noting:
-            return self._note(alike, told)
+            return self._note(group_key, details)
 
-    def _note(self, alike: tuple[str, str, str], told: tuple[str, str]) -> bool:
+    def _note(self, group_key: tuple[str, str, str], details: tuple[str, str]) -> bool:
         is_first = not self._errors and not self._left_out
-        row = self._errors.get(alike)
+        row = self._errors.get(group_key)
         if row is not None:
             row.count += 1
         elif len(self._errors) >= ERROR_KINDS_MAX:
             self._left_out += 1
         else:
-            self._errors[alike] = _ErrorGroup(*told, 1, time.time())
+            self._errors[group_key] = _ErrorGroup(*details, 1, time.time())
         return is_first
 
     def take(self) -> tuple[list[list[Any]], int]:
-        """Return a row for each kind of error, and how many errors are in none; forget them."""
+        """Remove and return a row for each kind of error, and the number of errors left out."""
         with self._noting:
             errors, self._errors = self._errors, {}
             left_out, self._left_out = self._left_out, 0
         rows = [
-            [*alike, row.message, row.traceback, row.count, row.first_time]
-            for alike, row in errors.items()
+            [*group_key, row.message, row.traceback, row.count, row.first_time]
+            for group_key, row in errors.items()
         ]
         return rows, left_out
 
 
 def summed(runs: Iterable[Run]) -> list[list[Any]]:
-    """Return [name, whether calls of actors, ran, failed, seconds] for each function."""
-    sums: dict[tuple[str, bool], Totals] = {}
+    """Return [name, is an actor call, runs, failures, seconds] for each function."""
+    totals: dict[tuple[str, bool], Totals] = {}
     for name, is_call, ran, failed, busy_s in runs:
-        row = sums.get((name, is_call))
+        row = totals.get((name, is_call))
         if row is None:
-            if len(sums) >= FUNCTIONS_COUNTED_MAX:
+            if len(totals) >= FUNCTIONS_COUNTED_MAX:
                 name = OTHER
-            row = sums.setdefault((name, is_call), Totals())
+            row = totals.setdefault((name, is_call), Totals())
         row.ran += ran
         row.failed += failed
         row.busy_s += busy_s
     return [
         [name[:FUNCTION_NAME_CHARACTERS_MAX], is_call, row.ran, row.failed, row.busy_s]
-        for (name, is_call), row in sums.items()
+        for (name, is_call), row in totals.items()
     ]
 
 
 def _kind(error: BaseException) -> str:
-    """Return the class of an error: of one that came from another task, that of its cause."""
+    """Return the class name of an error, or that of its cause if it came from another task."""
     if isinstance(error, TaskError):
         report = vars(error).get("task_error", error)
         error = report.cause or error
@@ -127,18 +125,18 @@ def _kind(error: BaseException) -> str:
 
 
 def _message(summary: str, kind: str) -> str:
-    """Return the first line of what an error says, without its class."""
+    """Return the summary line of an error without its class name."""
     text = summary.removeprefix(kind).removeprefix(": ")[:ERROR_MESSAGE_CHARACTERS_MAX]
     return _packable(text)
 
 
 def _packable(text: str) -> str:
-    """Return a text that a message takes: names of files may have bytes that are no UTF-8."""
+    """Return text that can be packed. File names may contain bytes that are not UTF-8."""
     return text.encode(errors="replace").decode()
 
 
 def _place(traceback: TracebackType | None) -> str:
-    """Return the file and line that raised: what differs in their messages alone is alike."""
+    """Return the file and line that raised. Errors are grouped by this and not by message."""
     if traceback is None:
         return ""
     while traceback.tb_next is not None:

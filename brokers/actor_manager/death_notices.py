@@ -76,7 +76,7 @@ def journal_lost(actor: Actor, journal_node: NodeId) -> errors.ReplayError:
     description = described(actor.details["class"], actor.details["name"] or "")
     reason = f"its journal was lost with node {journal_node.hex()}"
     text = (
-        f"{description} ({actor.actor.hex()}) can't come back as it was: {reason};"
+        f"{description} ({actor.actor.hex()}) can't be recovered: {reason};"
         ' survives="node" keeps a copy on another node'
     )
     return errors.ReplayError(text, actor_id=actor.actor.hex(), reason=reason)

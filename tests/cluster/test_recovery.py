@@ -252,7 +252,9 @@ def test_a_call_that_kills_three_lives_in_a_row_is_named(node):
 
     fragile = Fragile.remote()
     assert zray.get(fragile.add.remote(1), timeout=20) == 1
-    with pytest.raises(ReplayError, match=r"its call 2, of Fragile.fall, has killed 3 lives"):
+    with pytest.raises(
+        ReplayError, match=r"its call 2, of Fragile.fall, has killed 3 incarnations"
+    ):
         zray.get(fragile.fall.remote(), timeout=20)
 
 
@@ -309,7 +311,7 @@ def test_a_class_that_reads_another_clock_is_caught_and_the_call_named(node, beh
     zray.get([diary.write.remote(each) for each in range(3)], timeout=20)
     zray.get([diary.write.remote("last") for _ in range(behind)], timeout=20)
     os.kill(pid, signal.SIGKILL)
-    with pytest.raises(ReplayError, match=r"call 4, of Diary.write, has another outcome"):
+    with pytest.raises(ReplayError, match=r"call 4, of Diary.write, returned a different"):
         zray.get(diary.write.remote("never"), timeout=20)
 
 

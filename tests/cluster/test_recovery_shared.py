@@ -113,7 +113,7 @@ def test_a_killed_life_that_goes_on_is_known_to_the_next_one(node, tmp_path):
 def test_a_call_that_kills_is_the_fault_of_its_actor_alone(node):
     falls, waits, stays = (Log.remote() for _ in range(3))
     assert zray.get(stays.add.remote(), timeout=20) == 0
-    with pytest.raises(ReplayError, match=r"Log.fall, has killed 3 lives"):
+    with pytest.raises(ReplayError, match=r"Log.fall, has killed 3 incarnations"):
         zray.get(waits.wait_for.remote(falls), timeout=30)
     assert zray.get([waits.add.remote(), stays.add.remote()], timeout=20) == [0, 1]
 

@@ -1,15 +1,32 @@
-"""Values, functions and exceptions to bytes and back. No module here does I/O.
+"""Converts values, code and exceptions to bytes and back. Start with blob.py.
 
-Values      blob.py (the byte layout), pickler.py (the picklers), contained_refs.py (contained
-refs),
-            reducers.py, arrays.py, tensors.py, definitions.py (types that pickle handles badly),
-            safe_codec.py (values from clients that may not send code)
-Code        functions.py (export by digest), sources.py (source text), sys_path.py,
-            main_module.py (lets plain pickle find by-value code in a worker), annotations.py
-By value    class_cache.py (classes by digest), snapshots.py (proves them unchanged), snapshots.py,
-            class_state.py, sentinels.py, closures.py (functions), closure_tasks.py (closures as
-            tasks)
-Exceptions  exceptions.py, exception_pickler.py
-Diagnosis   inspect.py (what cannot be pickled), unreadable.py (what cannot be unpickled)
-Old pickles legacy_pickles.py
+Values:
+    blob.py               the byte layout of a value; encode() and decode()
+    pickler.py            the fast C pickler for arguments and results
+    reducers.py           custom serializers, and zray's subclass of cloudpickle
+    contained_refs.py     collects the ObjectRefs inside a value
+    arrays.py             numpy arrays and scalars
+    tensors.py            PyTorch tensors
+    definitions.py        type variables, cached properties and weak dictionaries
+    safe_codec.py         a codec without pickle, for clients that may not send code
+
+Code that is pickled by value:
+    functions.py          exports a function or class under its digest
+    class_cache.py        sends a class once, and then only its digest
+    snapshots.py          proves that a cached class has not changed
+    class_state.py        sets the attributes of a received class
+    sentinels.py          preserves the identity of a class's sentinel objects
+    closures.py           sends a function's code once, and its variables with each value
+    closure_tasks.py      runs all closures of one code object as one remote function
+    sources.py            sends source text, for tracebacks
+    sys_path.py           sends entries that were added to sys.path
+    main_module.py        lets plain pickle find by-value code in a worker
+    annotations.py        reads annotations on all Python versions
+    legacy_pickles.py     loads the pickles of earlier releases
+
+Exceptions and diagnosis:
+    exceptions.py         carries a task's exception to its caller
+    exception_pickler.py  pickles an exception field by field
+    inspect.py            finds the member of a value that cannot be pickled
+    unreadable.py         finds the member of a value that cannot be unpickled
 """

@@ -1,7 +1,7 @@
-"""Reads annotations and signatures alike on all Python versions.
+"""Reads annotations and signatures in the same way on all Python versions.
 
-From Python 3.14 on, annotations are evaluated at first access (PEP 649). They may then name
-things that only a type checker imports, and reading `__annotations__` raises NameError.
+From Python 3.14 on, annotations are evaluated at first access (PEP 649). They may then use names
+that only a type checker imports, and reading `__annotations__` raises NameError.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def annotations_of(owner: Any) -> dict[str, Any]:
-    """Return the annotations of a function or class, as strings if one names something unknown."""
+    """Return the annotations of a function or class; as strings if they cannot be evaluated."""
     if sys.version_info >= (3, 14):
         import annotationlib
 

@@ -1,7 +1,8 @@
-"""What numpy pickles slowly: its arrays and scalars, anywhere in a value.
+"""Fast serialization of numpy arrays and scalars.
 
-The reducers take a third of numpy's time, and leave to numpy what only its own pickle preserves.
-described() and rebuilt() need no pickle at all. This module never imports numpy before the program.
+The reducers take a third of the time of numpy's own, and fall back to those if the dtype and shape
+do not describe an array fully. describe() and rebuild() handle a top-level array without pickling
+it. This module never imports numpy before the program does.
 """
 
 from __future__ import annotations
@@ -17,17 +18,17 @@ Reduced = tuple[Callable[..., Any], tuple[Any, ...]]
 _dumps, _loads = pickle.dumps, pickle.loads
 _numpy: Any = None
 array_type: Any = None
-"""numpy.ndarray, once learn() has met numpy."""
+"""numpy.ndarray, after install_reducers() has found numpy."""
 
 reducers: dict[type[Any], Callable[[Any], Reduced | None]] = {}
-"""By exact type; None is returned where numpy has to do it. Empty until learn() has met numpy."""
+"""The reducers by exact type. A reducer returns None to fall back to numpy's."""
 
 _DTYPE_NAMES_MAX = 1000
 _DTYPE_NAMES: dict[Any, str] = {}
 
 
 def learn() -> bool:
-    """Fill the table once the program has imported numpy; return whether that was now."""
+    """Fill the table if the program has imported numpy; return whether this call filled it."""
     global _numpy, array_type
     if reducers or "numpy" not in sys.modules:
         return False
@@ -49,7 +50,7 @@ _SCALARS: dict[str, type[Any]] = {
     **dict.fromkeys(("uint8", "uint16", "uint32", "uint64"), int),
     "bool_": bool,
 }
-"""Scalars that a plain number holds exactly."""
+"""The scalar types that a Python number represents exactly."""
 
 
 def _scalar_reducer(kind: type[Any], plain: type[Any]) -> Callable[[Any], Reduced]:
@@ -57,20 +58,20 @@ def _scalar_reducer(kind: type[Any], plain: type[Any]) -> Callable[[Any], Reduce
 
 
 def _reduce_array(value: Any) -> Reduced | None:
-    found = lent(value)
-    if found is not None:
-        return array, (found[0], value.shape, found[1])
+    exported = lent(value)
+    if exported is not None:
+        return array, (exported[0], value.shape, exported[1])
     flags, dtype = value.flags, value.dtype
     if flags.c_contiguous or not _DTYPE_NAMES.get(dtype) or dtype.metadata:
         return None
     if flags.f_contiguous:
         return getattr, (value.T, "T")
-    # numpy would copy a column or a slice into the pickle, and its readers out of that.
+    # numpy would copy a strided view into the pickle, and each reader would copy it out again.
     return _reduce_array(value.copy())
 
 
 def array(name: str, shape: tuple[int, ...], data: Any) -> Any:
-    """Return the array over `data`. Pickles that are kept name this function: it has to stay."""
+    """Return an array that views `data`. Stored pickles name this function."""
     numpy = _numpy
     if numpy is None:
         import numpy
@@ -78,38 +79,38 @@ def array(name: str, shape: tuple[int, ...], data: Any) -> Any:
 
 
 def lent(value: Any) -> tuple[str, pickle.PickleBuffer] | None:
-    """Return the name of an array's dtype and its memory; None where name and shape aren't all."""
+    """Return an array's dtype name and buffer, or None if it needs numpy's own pickle."""
     dtype = value.dtype
     name = _DTYPE_NAMES.get(dtype)
     if name is None:
-        if len(_DTYPE_NAMES) >= _DTYPE_NAMES_MAX:  # Every width of string is a dtype.
+        if len(_DTYPE_NAMES) >= _DTYPE_NAMES_MAX:  # Each string width is a separate dtype.
             _DTYPE_NAMES.clear()
         name = _DTYPE_NAMES[dtype] = _name_of(dtype)
     # Equal dtypes may differ in metadata, which only numpy's own pickle keeps.
     if not name or not value.flags.c_contiguous or not value.nbytes or dtype.metadata:
         return None
-    if dtype.kind in "mM":  # numpy lends no buffer of times.
+    if dtype.kind in "mM":  # numpy exports no buffer for datetimes.
         return name, pickle.PickleBuffer(value.reshape(-1).view("u1"))
     return name, pickle.PickleBuffer(value)
 
 
 def _name_of(dtype: Any) -> str:
-    """Name a dtype that its string says all about; "" for structured, object and foreign ones."""
+    """Return the string that describes a dtype fully; "" for structured, object or custom ones."""
     if dtype.hasobject or dtype.kind not in "biufcmMSU":
         return ""
     name: str = dtype.str
     return name if _numpy.dtype(name) == dtype and dtype.fields is None else ""
 
 
-# ------------------------------------------------------------------- an array that is a whole blob
+# -- Top-level arrays ----------------------------------------------------------------------------
 
 
 def described(value: Any) -> tuple[bytes, memoryview] | None:
-    """Return what rebuilt() needs and the array's memory, flat; None: numpy has to pickle it."""
-    found = lent(value)
-    if found is None:
+    """Return the description for rebuild() and the flat memory, or None to use a pickle."""
+    exported = lent(value)
+    if exported is None:
         return None
-    return _description(found[0], value.shape, value.flags.writeable), found[1].raw()
+    return _description(exported[0], value.shape, value.flags.writeable), exported[1].raw()
 
 
 @lru_cache(maxsize=1024)
@@ -118,12 +119,12 @@ def _description(name: str, shape: tuple[int, ...], is_writeable: bool) -> bytes
 
 
 def rebuilt(description: bytes, memory: memoryview, *, writable: bool) -> Any:
-    """Return the array over `memory`. A read-only array stays read-only unless `writable`."""
+    """Return an array that views `memory`. A read-only array stays so unless `writable`."""
     make, shape, dtype, is_read_only = _parsed(description)
-    made = make(shape, dtype, memory)
+    result = make(shape, dtype, memory)
     if is_read_only and not writable:
-        made.flags.writeable = False
-    return made
+        result.flags.writeable = False
+    return result
 
 
 @lru_cache(maxsize=1024)

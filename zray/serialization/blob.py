@@ -1,15 +1,33 @@
-"""The blob: the one byte layout of a value, in memory, on the wire and in a spill file.
+"""The blob: the byte layout of a value in shared memory, on the wire and in a spill file.
 
-What    A value without large buffers is its pickle (protocol 5, first byte 0x80) and nothing else.
-        Any other blob is
-            0x01, version, codec, 0   u32 buffer count   u64 in-band length   (16 bytes)
-            in-band bytes, u64 length of each buffer, buffers
-        little-endian, each buffer at a multiple of 64 bytes from the blob's start.
-        Codec 0 is a pickle with its out-of-band buffers, 1 a plain C-contiguous ndarray,
-        2 bytes, 3 bytearray, 4 data without any pickle (safe_codec.py).
-Never   copies a large buffer on the way in (Encoded refers to the value's own memory) or on the
-        way out, where the reader may write to the blob: arrays are views of it then.
-Spec    docs/reference/protocol.md, "Blob".
+Small values must cost little more than a pickle, and large arrays must not be copied. A value is
+therefore pickled with protocol 5, which passes large buffers *out of band*. An Encoded refers to
+the value's own memory until it is written to its destination, and decode() returns arrays that view
+the blob if the blob is writable (a copy-on-write mapping). Otherwise it copies them.
+
+A value without large buffers is just its pickle, whose first byte is 0x80. Any other blob is:
+
+    header   0x01, version, codec, 0, u32 buffer count, u64 in-band length (16 bytes)
+    in-band  the pickle, or the codec's description of the value
+    lengths  one u64 for each buffer
+    buffers  each at a multiple of 64 bytes from the start of the blob
+
+Integers are little-endian. Codec 0 is a pickle with out-of-band buffers, 1 a plain C-contiguous
+ndarray, 2 bytes, 3 a bytearray, and 4 plain data without any pickle (safe_codec.py).
+
+encode() uses the cheapest method that gives the same result as cloudpickle:
+
+1. Atoms, bytes and top-level arrays need no custom pickler.
+2. Most other values use the C pickler (pickler.py). Code that the receiver cannot import, such as a
+   lambda or a class of __main__, must be sent *by value*. Such code is stored in the GCS once and
+   then named by its digest (class_cache.py, closures.py).
+3. If a __reduce__ pickles an ObjectRef by itself, step 2 is repeated with a collector open
+   (contained_refs.py). Every Encoded lists its references, so that the caller can keep them alive.
+4. If the digests cannot be proved to give the same result, cloudpickle pickles the whole value.
+
+A signal handler may raise in the middle of pickling. So after a failure the operation is tried once
+more, and if it then succeeds, the exception did not come from the value and propagates unchanged.
+Otherwise a SerializationError names the member at fault (inspect.py, unreadable.py).
 """
 
 from __future__ import annotations
@@ -37,14 +55,14 @@ PLAIN = frozenset((int, float, bool, str, bytes, type(None)))
 """Immutable types that the standard pickler handles without running user code."""
 ALIGNMENT_BYTES = 64
 _DIRECT_BYTES_MIN = 64 * 1024
-"""bytes from this size on skip the pickle; below, the pickle is a blob without a second copy."""
+"""Smaller bytes objects are pickled, because a pickle is a blob without a further copy."""
 _COPYTO_BYTES_MIN = 64 * 1024
-"""From this size on numpy copies, because it lets go of the GIL; below, a slice is faster."""
+"""The size from which numpy does the copy, to release the GIL. Below it, a slice is faster."""
 _TWO_THREADS_BYTES_MIN = 16 << 20
-"""From this size on a second thread copies half: 1.4 times as fast on two cores; below 16 MiB the
-data is in the processor's cache and the thread's start eats the gain."""
+"""The size from which a second thread copies half, which is 1.4 times as fast on two cores. Smaller
+data fits in the CPU cache, and starting the thread would cost more than it saves."""
 
-_TAG = 0x01  # zray/protocol/outcome.py tells a blob by it.
+_TAG = 0x01  # zray/protocol/outcome.py recognizes a blob by this tag.
 _VERSION = 1
 _PICKLED, _NDARRAY, _BYTES, _BYTEARRAY, _DATA = range(5)
 _PICKLE_TAG = 0x80
@@ -56,7 +74,7 @@ _tuple = tuple.__new__
 
 
 class Encoded(NamedTuple):
-    """A value on its way into a blob. Its buffers are the value's own memory, not copies."""
+    """A serialized value that is not yet a blob. Its buffers are the value's own memory."""
 
     inband: bytes
     buffers: tuple[memoryview, ...]
@@ -65,12 +83,12 @@ class Encoded(NamedTuple):
     codec: int = _PICKLED
 
     def to_parts(self) -> list[bytes | memoryview]:
-        """Return the blob as bytes that follow each other; its buffers are not copied."""
+        """Return the blob as a list of consecutive parts, without copying its buffers."""
         if not self.buffers:
             return [self.inband]
-        head = _head(self)
-        parts: list[bytes | memoryview] = [head]
-        end = len(head)
+        header = _head(self)
+        parts: list[bytes | memoryview] = [header]
+        end = len(header)
         for buffer in self.buffers:
             parts.append(bytes(-end % ALIGNMENT_BYTES))
             parts.append(buffer)
@@ -79,11 +97,11 @@ class Encoded(NamedTuple):
 
     @staticmethod
     def of_data(data: bytes) -> Encoded:
-        """Return a blob of data that is written already as what it is encoded as."""
+        """Wrap bytes that are already a complete blob of the data codec."""
         return Encoded(data, (), (), len(data), _DATA)
 
     def copied(self) -> Encoded:
-        """Return the same encoding with buffers of its own."""
+        """Return the same encoding with copies of its buffers."""
         return self._replace(buffers=tuple(map(_copy_of, self.buffers)))
 
 
@@ -104,25 +122,24 @@ class Snapshot:
             self._encoded = error
 
     def encoded(self) -> Encoded:
-        """Return the encoding of the value as it was."""
         if isinstance(self._encoded, Exception):
             raise self._encoded
         return self._encoded
 
 
 _PICKLE_ERRORS = (pickle.PicklingError, AttributeError, TypeError, ZrayError)
-"""What pickling itself raises; a __reduce__ may raise anything."""
+"""The errors that pickle itself raises. A __reduce__ may raise anything."""
 
 
 def encode(value: Any) -> Encoded:
-    """Pickle `value`; large contiguous buffers stay where they are.
+    """Serialize a value without copying its large contiguous buffers.
 
-    Classes and functions go by reference, those of __main__ and those without an importable name
-    by value.
+    Classes and functions are pickled by reference, except those of __main__ and those without an
+    importable name, which are pickled by value.
 
     Returns:
-        Encoded: in-band bytes, flat uint8 views of the buffers, the ObjectRefs contained in order,
-        and the size of the blob in bytes.
+        The in-band bytes, flat uint8 views of the buffers, the contained ObjectRefs in order, and
+        the size of the blob in bytes.
 
     Raises:
         SerializationError: the value cannot be pickled; the message names the member at fault.
@@ -138,13 +155,13 @@ def encode(value: Any) -> Encoded:
     if kind is arrays.array_type and (direct := encode_array(value)) is not None:
         return direct
     if open_collectors:
-        return _encode_carefully(value)  # References may be meant for whoever has opened it.
+        return _encode_carefully(value)  # An outer collector must not get this value's refs.
     try:
         sent = dump_sending(value)
     except Exception as error:
-        # Something in it pickles by itself and has met a reference, or it cannot be pickled at all.
+        # A member has pickled a reference by itself, or the value cannot be pickled at all.
         if not isinstance(error, _PICKLE_ERRORS) and succeeds(partial(_dumps, value, 5)):
-            raise  # It came from outside: a time limit of the program, say.
+            raise  # An asynchronous exception, such as the program's own timeout.
         return _encode_carefully(value)
     if sent is None:
         return _encode_by_value(value)
@@ -156,17 +173,17 @@ def encode(value: Any) -> Encoded:
 
 def encode_array(array: Any) -> Encoded | None:
     """Encode a numpy array without a pickle; return None if only numpy's pickle preserves it."""
-    found = arrays.described(array)
-    if found is None:
+    described_array = arrays.described(array)
+    if described_array is None:
         return None
-    description, memory = found
+    description, memory = described_array
     start = _HEADER.size + len(description) + 8
     nbytes = start + -start % ALIGNMENT_BYTES + len(memory)
     return _tuple(Encoded, (description, (memory,), (), nbytes, _NDARRAY))
 
 
 def pickled(value: Any) -> Encoded:
-    """Encode plain data, without a look for anything else."""
+    """Encode plain data with the standard pickler and no checks."""
     inband = _dumps(value, 5)
     return _tuple(Encoded, (inband, (), (), len(inband), _PICKLED))
 
@@ -196,7 +213,7 @@ def _join_parts(inband: bytes, parts: list[Any], *, writable: bool = False) -> A
 
 
 def to_bytes(encoded: Encoded) -> bytes:
-    """Return the blob as bytes; no copy where it has no buffers."""
+    """Return the blob as bytes. A blob without buffers is not copied."""
     inband, buffers, _refs, _nbytes, codec = encoded
     if len(buffers) == 1:
         return _padded_head(inband, codec, len(buffers[0])) + buffers[0]
@@ -208,9 +225,9 @@ def write_into(encoded: Encoded, dest: memoryview) -> None:
     if not encoded.buffers:
         dest[:] = encoded.inband
         return
-    head = _head(encoded)
-    end = len(head)
-    dest[:end] = head
+    header = _head(encoded)
+    end = len(header)
+    dest[:end] = header
     for buffer in encoded.buffers:
         start = end + -end % ALIGNMENT_BYTES
         end = start + len(buffer)
@@ -218,24 +235,24 @@ def write_into(encoded: Encoded, dest: memoryview) -> None:
 
 
 def copy_into(dest: memoryview, source: memoryview) -> None:
-    """Copy flat bytes of equal length, without the GIL where it would be held for over 2 us."""
+    """Copy flat bytes of equal length. A copy that takes over 2 us releases the GIL."""
     if len(source) < _COPYTO_BYTES_MIN:
         dest[:] = source
         return
     import numpy as np
 
-    to, frm = np.frombuffer(dest, np.uint8), np.frombuffer(source, np.uint8)
+    dest_array, source_array = np.frombuffer(dest, np.uint8), np.frombuffer(source, np.uint8)
     if len(source) < _TWO_THREADS_BYTES_MIN or len(os.sched_getaffinity(0)) < 2:
-        np.copyto(to, frm)
+        np.copyto(dest_array, source_array)
         return
     half = len(source) // 2
-    helper = threading.Thread(target=np.copyto, args=(to[:half], frm[:half]))
+    helper = threading.Thread(target=np.copyto, args=(dest_array[:half], source_array[:half]))
     try:
         helper.start()
-    except RuntimeError:  # The system gives no more threads.
-        np.copyto(to, frm)
+    except RuntimeError:  # The system is out of threads.
+        np.copyto(dest_array, source_array)
         return
-    np.copyto(to[half:], frm[half:])
+    np.copyto(dest_array[half:], source_array[half:])
     helper.join()
 
 
@@ -243,14 +260,15 @@ def decode(view: bytes | memoryview, *, writable: bool = False) -> Any:
     """Return the value of a blob.
 
     Args:
-        view: the whole blob. Arrays in the value refer to it and keep it alive if it is writable,
-            and have memory of their own if it is not: either way they can be written to.
-        writable: copy all buffers, also for arrays that were read-only when they were sent.
+        view: the whole blob. If it is writable, arrays in the value view it and keep it alive.
+            Otherwise they are copies. Either way they can be written to.
+        writable: copy all buffers, and make even arrays that were sent read-only writable.
 
     Raises:
         OutOfMemoryError: there is no memory for a copy.
-        SerializationError: the bytes are no blob of this version, or the value cannot be unpickled
-            here (a module is missing, say). zray's own errors pass as they are.
+        SerializationError: the bytes are not a blob of this version, or the value cannot be
+            unpickled here, for example because a module is missing. zray's own errors propagate
+            unchanged.
     """
     try:
         if view[0] == _PICKLE_TAG and not writable:
@@ -262,7 +280,7 @@ def decode(view: bytes | memoryview, *, writable: bool = False) -> Any:
         raise _no_memory(len(view)) from error
     except Exception as error:
         if succeeds(partial(_decode_parts, memoryview(view), writable)):
-            raise  # It came from outside: a time limit of the program, say.
+            raise  # An asynchronous exception, such as the program's own timeout.
         from .unreadable import unreadable
 
         raise unreadable(view, error) from error
@@ -272,12 +290,12 @@ def decode(view: bytes | memoryview, *, writable: bool = False) -> Any:
 
 
 def _encode_carefully(value: Any) -> Encoded:
-    """Encode with a collector open, for what pickles by itself: plainly if that will do."""
+    """Encode with a collector open, for members that pickle references by themselves."""
     refs = contained_refs.start()
     try:
         sent = dump_sending(value)
     except Exception:
-        sent = None  # By value it may go.
+        sent = None  # cloudpickle may still succeed.
     finally:
         contained_refs.stop(refs)
     if sent is None:
@@ -287,24 +305,23 @@ def _encode_carefully(value: Any) -> Encoded:
 
 
 def _encode_by_value(value: Any) -> Encoded:
-    """Encode what takes code of the program along."""
+    """Encode the whole value, including its by-value code, with cloudpickle."""
     output = Output()
     refs = contained_refs.start()
     try:
         inband = dump_sending_by_value(value, output.keep)
         return _assemble(inband, output.buffers, tuple(refs))
     except NotInitializedError:
-        raise  # A reference of a session that has ended: not a matter of pickling.
+        raise  # The value holds a reference from a session that has ended.
     except Exception as error:
         if succeeds(partial(dump_by_value, value, Output().keep)):
-            raise  # It came from outside: a time limit of the program, say.
+            raise  # An asynchronous exception, such as the program's own timeout.
         raise _refusal(value, error) from error
     finally:
         contained_refs.stop(refs)
 
 
 def _no_memory(nbytes: int) -> OutOfMemoryError:
-    """What a copy of so many bytes is refused with."""
     return OutOfMemoryError(
         f"this process has no memory for another {nbytes} bytes: drop values that it does not need,"
         " or give it more memory"
@@ -320,7 +337,7 @@ def _refusal(value: Any, error: Exception) -> ZrayError:
 def _assemble(
     inband: bytes, buffers: Sequence[memoryview], refs: tuple[Any, ...], codec: int = _PICKLED
 ) -> Encoded:
-    """Work out the size of the blob."""
+    """Return an Encoded with the size of its blob computed."""
     if not buffers:
         return _tuple(Encoded, (inband, (), refs, len(inband), codec))
     end = _HEADER.size + len(inband) + 8 * len(buffers)
@@ -330,7 +347,7 @@ def _assemble(
 
 
 def _head(encoded: Encoded) -> bytes:
-    """Everything before the first buffer, without padding."""
+    """Return everything before the first buffer, without padding."""
     inband, buffers = encoded.inband, encoded.buffers
     count = len(buffers)
     lengths = struct.pack(f"<{count}Q", *map(len, buffers))
@@ -338,9 +355,9 @@ def _head(encoded: Encoded) -> bytes:
 
 
 def _padded_head(inband: bytes, codec: int, buffer_bytes: int) -> bytes:
-    """Return everything before the only buffer of a blob."""
-    head = _HEADER.pack(_TAG, _VERSION, codec, 1, len(inband)) + inband
-    return head + buffer_bytes.to_bytes(8 + -(len(head) + 8) % ALIGNMENT_BYTES, "little")
+    """Return everything before the only buffer of a blob, including the padding."""
+    header = _HEADER.pack(_TAG, _VERSION, codec, 1, len(inband)) + inband
+    return header + buffer_bytes.to_bytes(8 + -(len(header) + 8) % ALIGNMENT_BYTES, "little")
 
 
 def _encode_bytes(value: bytes) -> Encoded:
@@ -360,7 +377,7 @@ _DIRECT: dict[type[Any], Callable[[Any], Encoded]] = {
     bytearray: _encode_bytearray,
     Snapshot: Snapshot.encoded,
 }
-"""Types with a codec of their own."""
+"""The encoders of types that bypass the pickler."""
 
 
 # ------------------------------------------------------------------------------------- decoding
@@ -373,7 +390,7 @@ def _decode_parts(view: memoryview, writable: bool) -> Any:
     tag, version, codec, count, inband_len = _HEADER.unpack_from(view)
     if tag != _TAG or version != _VERSION:
         raise SerializationError(
-            f"these bytes are no blob of version {_VERSION} (they begin with {bytes(view[:2])!r}): "
+            f"the bytes are not a version {_VERSION} blob (they begin with {bytes(view[:2])!r}): "
             "all processes of a cluster must run the same release of zray"
         )
     end = _HEADER.size + inband_len
@@ -384,9 +401,9 @@ def _decode_parts(view: memoryview, writable: bool) -> Any:
         if writable or view.readonly:
             memory = _copy_of(memory)
         return arrays.rebuilt(bytes(inband), memory, writable=writable)
-    if codec == _DATA and not count and end == len(view):  # Each call from outside is one.
+    if codec == _DATA and not count and end == len(view):  # Fast path for gateway calls.
         return decode_data(inband, (), writable=writable)
-    buffers = [view[place] for place in _places(view, end, count)]
+    buffers = [view[span] for span in _places(view, end, count)]
     if codec == _BYTES:
         return bytes(buffers[0])
     if codec == _BYTEARRAY:
@@ -403,17 +420,17 @@ def _decode_parts(view: memoryview, writable: bool) -> Any:
 
 
 def _places(view: memoryview, end: int, count: int) -> list[slice]:
-    """Return where the buffers of a blob lie whose pickle has this end."""
+    """Return the slice of each buffer, given the end of the in-band bytes."""
     lengths = struct.unpack_from(f"<{count}Q", view, end)
     end += 8 * count
-    places: list[slice] = []
+    spans: list[slice] = []
     for length in lengths:
         start = end + -end % ALIGNMENT_BYTES
         end = start + length
-        places.append(slice(start, end))
+        spans.append(slice(start, end))
     if end > len(view):
-        raise SerializationError(f"a blob of {end} bytes was cut off at {len(view)}")
-    return places
+        raise SerializationError(f"a blob of {end} bytes is truncated at {len(view)}")
+    return spans
 
 
 def _copy_of(buffer: memoryview) -> memoryview:
@@ -427,16 +444,16 @@ def _copy_of(buffer: memoryview) -> memoryview:
 
 
 class _WritableUnpickler(pickle.Unpickler):
-    """Unpickles arrays so that they can be written to, even those that were read-only before."""
+    """Unpickles all arrays as writable, even those that were sent read-only."""
 
     def find_class(self, module: str, name: str, /) -> Any:
-        found = super().find_class(module, name)
-        if found is _join_parts:
-            return partial(found, writable=True)
+        loaded = super().find_class(module, name)
+        if loaded is _join_parts:
+            return partial(loaded, writable=True)
         by_numpy = name == "_frombuffer" and module.startswith("numpy.")
-        if by_numpy or found is arrays.array:
-            return lambda *arguments: _writable(found(*arguments))
-        return found
+        if by_numpy or loaded is arrays.array:
+            return lambda *arguments: _writable(loaded(*arguments))
+        return loaded
 
 
 def _writable(array: Any) -> Any:

@@ -44,7 +44,7 @@ _LOAD_HOOKS = frozenset(("__setstate__", "__reduce__", "__reduce_ex__", "__new__
 
 
 class Definition:
-    """One version of a class: its pickle, and the snapshot that tells whether it is current."""
+    """One version of a class: its pickle, and the snapshot that shows whether it is current."""
 
     def __init__(self, digest: bytes, data: bytes, snapshot: Snapshot, states: list[Any]) -> None:
         self.digest, self.data, self.snapshot = digest, data, snapshot
@@ -120,7 +120,6 @@ class Definitions(list[Definition]):
         """Return the reduction of a by-value class, or raise NotCacheableError.
 
         Args:
-            cls: the class.
             inline: put the definition into the pickle, for a reader that cannot ask the GCS.
         """
         for earlier in self:
@@ -172,7 +171,7 @@ def _definition_of(cls: type[Any]) -> Definition:
         raise NotCacheableError from None
     if not definition.is_current():  # Another thread has changed the class meanwhile.
         raise NotCacheableError
-    # The newest version comes first. Other threads may be iterating over the former dict.
+    # The newest version comes first. Other threads may be iterating over the old dict.
     newest = {definition.digest: definition}
     remember(_sent, cls, newest | versions | newest)
     remember(_sent_by_digest, definition.digest, definition)

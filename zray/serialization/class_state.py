@@ -26,7 +26,7 @@ REDUCTION_LEN = 6
 
 
 class _History:
-    """What this process knows of a class that it has sent or received."""
+    """The record of a class that this process has sent or received."""
 
     def __init__(self, *, is_local: bool, skeleton: Iterable[str] = ()) -> None:
         self.is_local = is_local
@@ -58,8 +58,8 @@ def amend_reduction(cls: type[Any], reduced: Any, *, persistent: bool) -> Any:
         return reduced  # The class is pickled by reference.
     make, arguments, (attributes, slots), items, pairs, setter = reduced
     if arguments[0] is type(cls) and "__slots__" in vars(cls):
-        # cloudpickle's skeleton has no slots. Its instances would return with a __dict__, for
-        # which the original class has no place.
+        # cloudpickle's skeleton has no slots. Its instances would come back with a __dict__, which
+        # the original class cannot hold.
         _metaclass, _name, bases, namespace, *_ = arguments
         if NamedTuple not in bases:
             namespace["__slots__"] = vars(cls)["__slots__"]

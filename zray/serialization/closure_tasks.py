@@ -1,7 +1,7 @@
-"""Runs closures that a program creates for each call, such as a lambda in a loop, as one task type.
+"""Runs closures that are created for each call, such as lambdas in a loop, as one function.
 
 Exporting each closure would cost a cloudpickle run, an entry in the GCS and a fetch by the worker.
-So all closures of one code object form a family, whose remote function is call(). The first
+So all closures of one code object form a *family*, whose remote function is call(). The first
 argument of each task is the closure's own small pickle (closures.py), taken when the closure is
 first submitted. A worker loads each distinct pickle once, as it does an exported function.
 """
@@ -27,7 +27,7 @@ _SUSPENDS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENER
 
 
 class Family:
-    """The functions of one code object."""
+    """The closures that share one code object."""
 
     def __init__(self, function: Callable[..., Any], qualname: str) -> None:
         self.function = function
@@ -39,7 +39,7 @@ class Family:
 
 
 class Families:
-    """The families of one session."""
+    """The closure families of one session."""
 
     def __init__(self) -> None:
         self._known: dict[CodeType | FunctionType, Family | None] = {}
@@ -59,7 +59,7 @@ class Families:
         if values is None:
             return None
         family = self._known.get(key)
-        # An export tells the workers about new import folders.
+        # A new export tells the workers about new entries of sys.path.
         if family is None or family.qualname != qualname or family.path != sys.path:
             label = f"{qualname}:{code.co_firstlineno}"
             family = Family(function if is_imported else partial(call, label), qualname)
@@ -109,19 +109,19 @@ def call(label: Any, closure: Any, /, *args: Any, **kwargs: Any) -> Any:
     return closure(*args, **kwargs)
 
 
-# ------------------------------------------------- readers of what earlier releases have stored
+# -- Loaders for the pickles of earlier releases -------------------------------------------------
 
 
 def _from_stored_call(
     counts: tuple[int, int], names: tuple[str, ...], args: tuple[Any, ...]
 ) -> tuple[FunctionType, tuple[Any, ...]]:
     """Split a template and its cells, defaults and globals from the arguments of a call."""
-    template, *given = args
+    template, *values = args
     cells, defaults = counts[0], sum(counts)
     end = defaults + len(names)
-    function = _from_template(template, names, given[defaults:end])
-    _fill(function, (given[:cells], tuple(given[cells:defaults])))
-    return function, tuple(given[end:])
+    function = _from_template(template, names, values[defaults:end])
+    _fill(function, (values[:cells], tuple(values[cells:defaults])))
+    return function, tuple(values[end:])
 
 
 def one_of(digest: bytes, names: tuple[str, ...], values: list[Any], *state: Any) -> FunctionType:

@@ -26,7 +26,7 @@ _VARIANTS_MAX = 16
 """The GCS never deletes code, so one code object gets at most this many templates."""
 
 _sent: dict[int, tuple[CodeType, dict[Any, tuple[int, bytes, bytes]]]] = {}
-"""By the id of a code object, because code objects from different files may be equal."""
+"""The sent templates by id(code), because code objects from different files may be equal."""
 _templates: dict[bytes, tuple[FunctionType, tuple[Any, ...]]] = {}
 sources.forget_with_session(_sent)
 
@@ -35,9 +35,8 @@ def reduce_function(function: FunctionType, namespace: dict[str, Any]) -> tuple[
     """Return the reduction of a by-value function, or raise NotCacheableError.
 
     Args:
-        function: the function.
-        namespace: an empty dict that stands for its globals. Functions that share their globals
-            get the same dict, and so they share them in the receiver too.
+        namespace: an empty dict that stands for the function's globals. Functions that share their
+            globals get the same dict, and so they share them in the receiver too.
     """
     runtime = sources.current_runtime()
     names = global_names(function.__code__)
@@ -87,7 +86,7 @@ def _template(function: FunctionType, modules: dict[str, ModuleType]) -> tuple[b
     namespace = {name: source[name] for name in _MODULE_GLOBALS if name in source} | modules
     namespace["__builtins__"] = builtins.__dict__
     template = FunctionType(code, namespace, None, None, _empty_cells(code))
-    template.__qualname__ = "<template>"  # A worker's __main__ must not answer with it.
+    template.__qualname__ = "<template>"  # Keeps it out of a worker's __main__.
     try:
         digest, data, _refs = functions.export((template, labels))
     except SerializationError:

@@ -1,10 +1,11 @@
-"""The ObjectRefs met while a value is pickled.
+"""Collects the ObjectRefs that are encountered while a value is pickled.
 
-What    ObjectRef.__reduce__ calls note(); who pickles opens a collector around it and is told
-        which references the bytes contain, so that their holds travel with them. Collectors are
-        per thread and nest: a __reduce__ that calls zray.put collects into its own list.
-Never   holds a reference beyond its stop(); collects for a function that has ended, though an
-        exception from outside came before its stop().
+The pickling function opens a collector, and ObjectRef.__reduce__ calls record(). The function thus
+learns which objects it must keep alive for the pickle. Collectors are per thread and they nest, so
+a __reduce__ that calls zray.put() collects into its own list.
+
+A collector is tied to its function's frame. If an asynchronous exception skips stop(), the
+collector is ignored after that function has ended.
 """
 
 from __future__ import annotations
@@ -18,55 +19,52 @@ from zray.errors import SerializationError
 
 
 class _Collector(NamedTuple):
-    """References that a function collects while it pickles.
+    """The references that one function collects while it pickles.
 
-    Only known here: a function that had it would keep its own frame alive, and all values in that.
+    The function never sees this object, because it would keep its own frame and locals alive.
     """
 
     found: list[Any]
     function: FrameType
     hidden: _Collector | None
-    """That of a function further out."""
+    """The collector of an enclosing function."""
 
 
 open_collectors: dict[int, _Collector] = {}
-"""By thread. Empty nearly always, which is what makes the common case free: blob.encode pickles
-without a collector and opens one only after note() has refused."""
+"""The innermost collector of each thread. This is almost always empty, because blob.encode() opens
+a collector only after record() has raised."""
 
 
 def start() -> list[Any]:
-    """Open a collector for the function that calls this, until it calls stop().
-
-    Returns the references as they are met, in order.
-    """
+    """Open a collector for the calling function, and return the list that it fills."""
     ident = get_ident()
     function = sys._getframe(1)
-    hidden = open_collectors.get(ident)
-    while hidden is not None and not _runs(hidden.function, function):
-        hidden = hidden.hidden
-    found: list[Any] = []
-    open_collectors[ident] = _Collector(found, function, hidden)
-    return found
+    outer = open_collectors.get(ident)
+    while outer is not None and not _runs(outer.function, function):
+        outer = outer.hidden
+    refs: list[Any] = []
+    open_collectors[ident] = _Collector(refs, function, outer)
+    return refs
 
 
-def stop(found: list[Any]) -> list[Any]:
-    """Close the collector that start() has returned this of, and return it."""
+def stop(refs: list[Any]) -> list[Any]:
+    """Close the collector whose list start() has returned, and return that list."""
     ident = get_ident()
     collector = open_collectors.get(ident)
-    while collector is not None and collector.found is not found:
-        collector = collector.hidden  # One further in, which nobody has stopped.
+    while collector is not None and collector.found is not refs:
+        collector = collector.hidden  # An inner collector that was never closed.
     if collector is None or collector.hidden is None:
         open_collectors.pop(ident, None)
     else:
         open_collectors[ident] = collector.hidden
-    return found
+    return refs
 
 
 def note(ref: Any) -> None:
-    """Record that `ref` is being pickled by this thread.
+    """Record that this thread is pickling `ref`.
 
     Raises:
-        SerializationError: nobody collects, so the bytes would name an object that nothing holds.
+        SerializationError: no collector is open, so nothing would keep the object alive.
     """
     collector = open_collectors.get(get_ident())
     if collector is None or not _runs(collector.function, sys._getframe(1)):
@@ -79,7 +77,7 @@ def note(ref: Any) -> None:
 
 
 def _runs(function: FrameType, frame: FrameType | None) -> bool:
-    """Tell whether `frame` belongs to a function or to one that it has called."""
+    """Return whether `frame` is the frame of a function or of one of its callees."""
     while frame is not None and frame is not function:
         frame = frame.f_back
     return frame is not None

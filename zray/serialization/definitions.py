@@ -1,9 +1,8 @@
-"""What programs define beside classes and functions, by value.
+"""Reducers for type variables, type aliases, cached properties and weak dictionaries.
 
-What    Reducers of parameters of types, new names for types, cached properties, and tables with
-        weak keys, which functools.singledispatch has. cloudpickle refuses them, or has them go by
-        name: that of a script would be looked for in vain, since no worker has it.
-Never   reduces what a module of the user has: that goes by name.
+cloudpickle rejects these or pickles them by name, and a worker cannot look up a name in the
+program's __main__. functools.singledispatch needs the weak dictionaries. A type variable or alias
+of an importable module is still pickled by name.
 """
 
 from __future__ import annotations
@@ -16,32 +15,32 @@ from types import FunctionType
 from typing import Any
 
 
-def _reduce_property(given: cached_property[Any]) -> Any:
-    """Without its lock, which it has before Python 3.12."""
-    state = {name: value for name, value in vars(given).items() if name != "lock"}
-    return cached_property, (given.func,), state
+def _reduce_property(descriptor: cached_property[Any]) -> Any:
+    """Reduce a cached property without the lock that it has before Python 3.12."""
+    state = {name: value for name, value in vars(descriptor).items() if name != "lock"}
+    return cached_property, (descriptor.func,), state
 
 
 def _reduce_weak_table(table: Any) -> Any:
-    """With what it holds now; what nobody else holds there goes again."""
+    """Reduce a weak dictionary with its current items. Unreferenced items vanish on arrival."""
     return type(table), (), None, None, iter(list(table.items()))
 
 
 def _of_main(*arguments: str, **named: str) -> Callable[[Any], Any]:
-    """Return a reducer of what is made by a call with these attributes, where it is of __main__."""
+    """Return a reducer that recreates an object of __main__ from these attributes."""
 
-    def reduce(given: Any) -> Any:
-        if given.__module__ != "__main__":
-            return given.__reduce__()
-        values = tuple(getattr(given, name) for name in arguments)
-        options = {option: getattr(given, name) for option, name in named.items()}
-        return _made_in_main, (type(given), values, options)
+    def reduce(value: Any) -> Any:
+        if value.__module__ != "__main__":
+            return value.__reduce__()
+        values = tuple(getattr(value, name) for name in arguments)
+        options = {option: getattr(value, name) for option, name in named.items()}
+        return _made_in_main, (type(value), values, options)
 
     return reduce
 
 
 def _made_in_main(kind: Any, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
-    """Call a class that notes which module has called it."""
+    """Instantiate, as if from __main__, a class that records its caller's module."""
     return FunctionType(_call.__code__, {"__name__": "__main__"})(kind, arguments, named)
 
 

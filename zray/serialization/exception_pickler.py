@@ -1,10 +1,9 @@
-"""An exception to bytes, with all of it that can travel.
+"""Pickles an exception field by field, and leaves out only the fields that cannot be sent.
 
-What    Pickles a user's exception by its fields, those inside it as well (a group's, a cause's, in
-        a list), so that it needs no __init__ that accepts its args. What of it can't be pickled, or
-        not be read back, stays behind, and a note of the exception says what and why. One that
-        holds plain data takes a tenth of the time.
-Never   gives up an exception for one of its fields, or runs its __init__.
+The exception's __init__ is never called, so it need not accept the exception's args. The same holds
+for nested exceptions, such as those in a group or a list. Each field is tested with a round trip. A
+field that fails is omitted, and a note on the exception says which one and why. An exception that
+holds only plain data takes a fast path, in a tenth of the time.
 """
 
 from __future__ import annotations
@@ -27,32 +26,32 @@ from .snapshots import NotCacheableError, is_by_reference
 _ATOMS = frozenset((int, str, float, bool, bytes, type(None)))
 _PLAIN = frozenset((ValueError, TypeError, KeyError, IndexError, RuntimeError, ZeroDivisionError))
 _LINKS_MAX = 16
-"""Causes and contexts of exceptions inside an exception: a loop that retries makes long chains."""
+"""The most nested exceptions that keep their cause and context. Retry loops make long chains."""
 _OWN_WAYS = frozenset(("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"))
 _lent: dict[int, Any] = {}
-"""Classes and functions in pickles that are read back at once, here: they need not be made anew."""
+"""Classes and functions by token. A round-trip test passes them by token and does not copy them."""
 _tokens = itertools.count()
 
 
 def dump_exception(error: BaseException) -> bytes:
-    """Pickle an exception, without what it came from.
+    """Pickle an exception without its cause and context.
 
-    Raises whatever pickle raises where no class of it can be sent either.
+    Raises pickle's error if not even a base class of the exception can be sent.
     """
     if type(error) in _PLAIN and not vars(error) and _ATOMS.issuperset(map(type, error.args)):
-        return pickle.dumps(error, 5)  # The commonest, in a third of the time.
+        return pickle.dumps(error, 5)  # The most common case, in a third of the time.
     simple = _dump_simple(error)
     if simple is not None:
         return simple
     try:
         return _Plans(error, lends=True).dump(error)
     except Exception:
-        # A field's class can't be sent, or its own: now they are looked at as well.
+        # The class of the exception or of a field cannot be sent, so test the classes too.
         return _Plans(error, lends=False).dump(error)
 
 
 def _dump_simple(error: BaseException) -> bytes | None:
-    """Pickle an exception with the C pickler; return None if it needs the plans."""
+    """Pickle an exception with the C pickler; return None if it needs a _Planner."""
     cls = type(error)
     if (
         cls.__module__ == "zray.errors"
@@ -61,7 +60,7 @@ def _dump_simple(error: BaseException) -> bytes | None:
     ):
         return None
     args, members, attributes = fields_of(error)
-    held = (*args, *members.values(), *attributes.values())
+    values = (*args, *members.values(), *attributes.values())
     file = io.BytesIO()
     pickler = _FieldPickler(file)
     collected = contained_refs.start()
@@ -70,17 +69,17 @@ def _dump_simple(error: BaseException) -> bytes | None:
         pickler.dump(_Reduced((_filled, (cls, args, members, attributes))))
         if pickler.definitions.is_shared_with(pickler):
             return None
-        if not _ATOMS.issuperset(map(type, held)):
-            pickle.loads(file.getvalue())  # The plans, too, read each field back.
+        if not _ATOMS.issuperset(map(type, values)):
+            pickle.loads(file.getvalue())  # The same round-trip test as the planner's.
     except Exception:
-        return None  # The plans find out which field or class is at fault.
+        return None  # The planner finds the field or class at fault.
     finally:
         refs = contained_refs.stop(collected)
     return None if refs else file.getvalue()
 
 
 class _FieldPickler(pickle.Pickler):
-    """Pickles in C, with class definitions inline. Raises if a value needs the plans."""
+    """Pickles in C, with class definitions inline. Raises if a value needs a _Planner."""
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file, 5)
@@ -96,16 +95,12 @@ class _FieldPickler(pickle.Pickler):
         elif isinstance(value, BaseException) or cls in custom_reducers:
             raise NotCacheableError
         elif getattr(value, "__module__", None) != "__main__" or not _has_own_way(cls):
-            return NotImplemented  # A reduction of its own could be a name in __main__.
+            return NotImplemented  # A custom reduction could be a name in __main__.
         raise NotCacheableError
 
 
 class _Reduced:
-    """Pickled as if it had been reduced to this.
-
-    Args:
-        reduced: what __reduce__() returns.
-    """
+    """An object that pickles as the given result of __reduce__()."""
 
     __slots__ = ("_reduced",)
 
@@ -123,11 +118,11 @@ def _filled(cls: type[Any], *fields: Any) -> Any:
 
 
 class _Plans:
-    """How each of the exceptions in one pickle is reduced; each is looked at once.
+    """Decides, once for each exception in a pickle, how that exception is reduced.
 
     Args:
-        top: the exception whose cause and context travel apart.
-        lends: whether trials take classes and functions for granted, which is ten times as fast.
+        top: the outermost exception, whose cause and context are pickled separately.
+        skip_code: round trips do not test classes and functions, which is ten times as fast.
     """
 
     def __init__(self, top: BaseException, *, lends: bool) -> None:
@@ -136,38 +131,37 @@ class _Plans:
         self._links = 0
         self._made: dict[int, tuple[BaseException, Any]] = {}
 
-    def dump(self, value: Any, borrowed: list[int] | None = None) -> bytes:
-        """Pickle a value in which there may be exceptions.
+    def dump(self, value: Any, tokens: list[int] | None = None) -> bytes:
+        """Pickle a value that may contain exceptions.
 
         Args:
-            value: what to pickle.
-            borrowed: lend classes and functions, and add their tokens here.
+            tokens: if given, classes and functions are replaced by tokens, which are appended here.
         """
         file = io.BytesIO()
-        pickler = _pickler_class()(file, self, borrowed)
+        pickler = _pickler_class()(file, self, tokens)
         collected = contained_refs.start()
         try:
             pickler.dump(value)
         finally:
             refs = contained_refs.stop(collected)
         if refs:
-            raise SerializationError("it holds ObjectRefs, and nothing keeps those of an error")
+            raise SerializationError("it holds ObjectRefs, which an error cannot keep alive")
         return file.getvalue()
 
     def _there_and_back(self, value: Any) -> Any:
-        """Return what a reader would get. Raises what it would meet."""
-        borrowed: list[int] = []
+        """Return the value as a reader would get it, or raise the error that a reader would."""
+        tokens: list[int] = []
         try:
-            return pickle.loads(self.dump(value, borrowed if self._lends else None))
+            return pickle.loads(self.dump(value, tokens if self._lends else None))
         finally:
-            for token in borrowed:
+            for token in tokens:
                 del _lent[token]
 
     def reduce(self, error: BaseException) -> Any:
-        """Return what __reduce__ would, or NotImplemented where the exception's own is right."""
+        """Return the reduction of an exception, or NotImplemented if its own is good enough."""
         known = self._made.get(id(error))
         if known is None:
-            # For those that refer to themselves, while they are looked at.
+            # A placeholder, in case the exception refers to itself.
             bare = (blank, (type(error), new_arguments(error)))
             self._made[id(error)] = (error, bare)
             known = self._made[id(error)] = (error, self._plan(error))
@@ -176,22 +170,22 @@ class _Plans:
     def _plan(self, error: BaseException) -> Any:
         cls = type(error)
         if cls.__module__ == "zray.errors":
-            return NotImplemented  # Ours are rebuilt from their fields anyway.
+            return NotImplemented  # zray's errors are already rebuilt from their fields.
         if _has_own_way(cls) and self._is_faithful(error):
             return NotImplemented
-        lost: list[str] = []
+        omitted: list[str] = []
         args, members, attributes = fields_of(error)
         fields = Fields(
             tuple(
-                _name(each) if self._is_lost(f"args[{index}]", each, lost) else each
+                _name(each) if self._is_lost(f"args[{index}]", each, omitted) else each
                 for index, each in enumerate(args)
             ),
-            self._kept(members, lost),
-            self._kept(attributes, lost),
+            self._kept(members, omitted),
+            self._kept(attributes, omitted),
         )
-        cls = self._sendable_class(error, lost)
-        if lost:
-            notes = [*fields.attributes.get("__notes__", ()), _note(error, lost)]
+        cls = self._sendable_class(error, omitted)
+        if omitted:
+            notes = [*fields.attributes.get("__notes__", ()), _note(error, omitted)]
             fields.attributes["__notes__"] = notes
         origin = None
         if error is not self._top and self._links < _LINKS_MAX:
@@ -199,13 +193,13 @@ class _Plans:
             origin = (error.__cause__, error.__context__, error.__suppress_context__)
         return blank, (cls, new_arguments(error)), (fields, origin), None, None, _fill
 
-    def _kept(self, fields: dict[str, Any], lost: list[str]) -> dict[str, Any]:
+    def _kept(self, fields: dict[str, Any], omitted: list[str]) -> dict[str, Any]:
         return {
-            name: value for name, value in fields.items() if not self._is_lost(name, value, lost)
+            name: value for name, value in fields.items() if not self._is_lost(name, value, omitted)
         }
 
-    def _is_lost(self, name: str, value: Any, lost: list[str]) -> bool:
-        """Try a field out; what can't travel is added to `lost`."""
+    def _is_lost(self, name: str, value: Any, omitted: list[str]) -> bool:
+        """Test a field. If it cannot be sent, add it to `omitted` and return True."""
         if type(value) in _ATOMS or isinstance(value, BaseException):
             return False
         try:
@@ -214,17 +208,17 @@ class _Plans:
             from .inspect import culprits
 
             path = (culprits(value, name) or [name])[0]
-            what = name if path == name else f"{name}, because of {path}"
-            lost.append(f"{what} ({type(error).__name__}: {error})")
+            label = name if path == name else f"{name}, because of {path}"
+            omitted.append(f"{label} ({type(error).__name__}: {error})")
             return True
         return False
 
-    def _sendable_class(self, error: BaseException, lost: list[str]) -> type[BaseException]:
-        """Return the exception's class, or its nearest ancestor that can be sent and made."""
+    def _sendable_class(self, error: BaseException, omitted: list[str]) -> type[BaseException]:
+        """Return the exception's class, or its nearest base that can be sent and instantiated."""
         reason = ""
         for cls in type(error).__mro__:
             try:
-                blank(cls, new_arguments(error))  # Not all that are compiled allow it.
+                blank(cls, new_arguments(error))  # Some extension types refuse this.
                 if not self._lends:
                     self.dump(cls)
             except Exception as refusal:
@@ -234,25 +228,25 @@ class _Plans:
         else:
             cls = BaseException
         if reason:
-            lost.append(reason)
+            omitted.append(reason)
         return cls
 
     def _is_faithful(self, error: BaseException) -> bool:
-        """Whether the exception's own __reduce__ brings it back as it is.
+        """Return whether the exception's own __reduce__ reproduces it.
 
-        Some only satisfy pickle: they drop the message, or return something else. But what a
-        registered serializer returns is meant.
+        Some implementations drop the message or return another type. The message from a registered
+        serializer is accepted as intended.
         """
-        made = self._made[id(error)]
+        planned = self._made[id(error)]
         self._made[id(error)] = (error, NotImplemented)
         try:
-            again = self._there_and_back(error)
-            is_meant = type(error) in custom_reducers or str(again) == str(error)
-            return type(again) is type(error) and is_meant
+            copy = self._there_and_back(error)
+            is_equivalent = type(error) in custom_reducers or str(copy) == str(error)
+            return type(copy) is type(error) and is_equivalent
         except Exception:
             return False
         finally:
-            self._made[id(error)] = made
+            self._made[id(error)] = planned
 
 
 @lru_cache(maxsize=1)
@@ -260,12 +254,12 @@ def _pickler_class() -> Any:
     base: Any = by_value_pickler()
 
     class ExceptionPickler(base):  # type: ignore[misc]
-        """The pickler by value, which asks the plans about exceptions."""
+        """The by-value pickler, which lets the planner reduce exceptions."""
 
-        def __init__(self, file: io.BytesIO, plans: _Plans, borrowed: list[int] | None) -> None:
+        def __init__(self, file: io.BytesIO, planner: _Plans, tokens: list[int] | None) -> None:
             super().__init__(file, protocol=5)
-            self._plans = plans
-            self._borrowed = borrowed
+            self._plans = planner
+            self._borrowed = tokens
 
         def reducer_override(self, value: Any) -> Any:
             if isinstance(value, BaseException):
@@ -285,7 +279,7 @@ def _pickler_class() -> Any:
 
 
 def _has_own_way(cls: type[Any]) -> bool:
-    """Whether somebody has said how instances of a class are pickled."""
+    """Return whether a class customizes how its instances are pickled."""
     return (
         cls in custom_reducers
         or cls in copyreg.dispatch_table
@@ -297,13 +291,13 @@ def _has_own_way(cls: type[Any]) -> bool:
     )
 
 
-def _name(lost: Any) -> str:
-    """Stand for what can't travel among the args, which are counted."""
-    return f"<{type(lost).__qualname__} that can't be sent>"
+def _name(value: Any) -> str:
+    """Return a placeholder for an omitted item of args, so that the others keep their positions."""
+    return f"<{type(value).__qualname__} that can't be sent>"
 
 
-def _note(error: BaseException, lost: list[str]) -> str:
-    return f"Of this {type(error).__name__} there did not arrive: {'; '.join(lost)}"
+def _note(error: BaseException, omitted: list[str]) -> str:
+    return f"Parts of this {type(error).__name__} could not be sent: {'; '.join(omitted)}"
 
 
 def _borrow(token: int) -> Any:

@@ -1,11 +1,10 @@
-"""What a task raised, on its way to the caller.
+"""Carries the exception that a task raised to the task's caller.
 
-What    An exception becomes a TaskError that is also an instance of the exception's own class, with
-        the remote traceback in its text, the exception itself in `.cause` and its __cause__ chain.
-        zray's own errors arrive as themselves. Of what can't be read here the text arrives, as a
-        SerializationError too.
-Never   lets the exception's own code fail the report: a broken __reduce__ or __str__ is part of
-        the report.
+The caller gets a TaskError that is also an instance of the exception's own class. Its text has the
+remote traceback, and `.cause` is the original exception with its __cause__ chain. zray's own errors
+arrive as themselves. If the caller cannot unpickle the exception, it still gets the text, in an
+error that is also a SerializationError. A broken __reduce__ or __str__ is described in the report
+and never makes the report fail.
 """
 
 from __future__ import annotations
@@ -29,22 +28,22 @@ from . import blob
 
 _VERSION = 1
 _CHAIN_LEN_MAX = 16
-"""Causes of causes that travel as objects; the traceback's text names all of them."""
+"""The most chained exceptions that are sent as objects. The traceback text has all of them."""
 
 
 def encode_exception(error: BaseException, *, where: str, pid: int = 0, node_id: str = "") -> bytes:
-    """Encode what a task or method raised.
+    """Encode the exception that a task or method raised.
 
-    The bytes are made and read back here, so that what leaves can be read by the caller.
+    The pickle is tested with a round trip, so that the caller can read it.
 
     Args:
         error: the exception, with its traceback.
-        where: qualified name of the function or method that raised.
-        pid: process id of the worker.
-        node_id: hexadecimal id of the worker's node.
+        where: the qualified name of the function or method that raised it.
+        pid: the worker's process id.
+        node_id: the id of the worker's node, in hex.
     """
     if isinstance(error, TaskError) and isinstance(error.cause, TaskCancelledError):
-        error = error.cause  # It was raised as both, and is again at the caller.
+        error = error.cause  # The caller wraps it in a TaskError again.
     if isinstance(error, ZrayError) and not isinstance(error, TaskError):
         system, reason = _encode_chain(error)
         if system:
@@ -60,16 +59,16 @@ def encode_exception(error: BaseException, *, where: str, pid: int = 0, node_id:
 
 
 def decode_exception(data: bytes | memoryview) -> BaseException:
-    """Return the exception to raise at the caller, made anew by each call.
+    """Return a new exception for the caller to raise.
 
     Raises:
-        SerializationError: the bytes are not what encode_exception makes.
+        SerializationError: the bytes did not come from encode_exception().
     """
     try:
         version, where, chain, fields, reason = pickle.loads(data)
     except Exception as error:
         if succeeds(partial(pickle.loads, data)):
-            raise  # It came from outside: a time limit of the program, say.
+            raise  # An asynchronous exception, such as the program's own timeout.
         raise SerializationError(f"an exception arrived garbled: {error}") from error
     if version != _VERSION:
         raise SerializationError(
@@ -106,13 +105,13 @@ def decode_exception(data: bytes | memoryview) -> BaseException:
 
 
 def report_of(data: bytes | memoryview) -> ZrayError:
-    """Return the report of an exception without the exception: no code of its class runs.
+    """Return an exception's report without unpickling the exception, so that no user code runs.
 
-    Raises SerializationError as decode_exception does.
+    Raises SerializationError as decode_exception() does.
     """
     try:
         _version, where, chain, fields, _reason = pickle.loads(data)
-        if fields is None:  # One of zray's own, whose causes may be anybody's.
+        if fields is None:  # One of zray's own errors, whose causes may be user exceptions.
             own = _decode_chain(chain[:1])
             return own if isinstance(own, ZrayError) else ZrayError(f"{where} failed")
         summary, function_name, text, pid, node_id = fields
@@ -124,10 +123,10 @@ def report_of(data: bytes | memoryview) -> ZrayError:
 
 
 def _encode_chain(error: BaseException) -> tuple[list[tuple[bool, bytes]], str]:
-    """Pickle an exception and those it came from: [(is a __cause__, not a __context__; bytes)].
+    """Pickle an exception and its chain, as (is a __cause__ and not a __context__, bytes) pairs.
 
-    Returns an empty chain and the reason where the first of them cannot be pickled. One further
-    down that cannot be ends the chain: the traceback's text has it.
+    If the first exception cannot be pickled, return an empty chain and the reason. A later one that
+    cannot be pickled ends the chain; the traceback text still has it.
     """
     chain: list[tuple[bool, bytes]] = []
     link: BaseException | None = error
@@ -144,14 +143,14 @@ def _encode_chain(error: BaseException) -> tuple[list[tuple[bool, bytes]], str]:
 
 
 def _encode_one(error: BaseException) -> bytes:
-    """Pickle one exception so that it can be read back; raises what pickle raises."""
+    """Pickle one exception so that it can be unpickled, or raise pickle's error."""
     if type(error).__module__ == "zray.errors":
-        # What a node reports: it has no use for cloudpickle.
+        # A node reports these errors too, and should not import cloudpickle.
         try:
             data = pickle.dumps(error, 5)
             pickle.loads(data)
         except Exception:
-            data = b""  # It carries a user's.
+            data = b""  # It contains a user's exception.
         if data:
             return data
     from .exception_pickler import dump_exception
@@ -160,7 +159,7 @@ def _encode_one(error: BaseException) -> bytes:
 
 
 def _decode_chain(chain: list[tuple[bool, bytes]]) -> BaseException | None:
-    """Unpickle the exceptions and link them up; None for no chain."""
+    """Unpickle the exceptions and chain them; return None for an empty chain."""
     first: BaseException | None = None
     last: BaseException | None = None
     for is_cause, data in chain:
@@ -174,6 +173,6 @@ def _decode_chain(chain: list[tuple[bool, bytes]]) -> BaseException | None:
 
 
 def _described(error: ZrayError, reason: str) -> ZrayError:
-    """Replace an error of zray's family whose fields cannot be pickled by one that says so."""
+    """Replace a ZrayError whose fields cannot be pickled with one that says so."""
     text = f"{type(error).__name__}: {error} (its fields could not be pickled: {reason})"
     return ZrayError(text).with_traceback(error.__traceback__)

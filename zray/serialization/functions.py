@@ -1,7 +1,6 @@
-"""Code that travels: functions and classes, named by the hash of their bytes.
+"""Exports functions and classes, each identified by the hash of its pickle.
 
-What    export() pickles a function or class by value and names it; load() makes it anew.
-Never   runs what it loads, or remembers it: who calls keeps one copy per id.
+Nothing is cached here. The caller keeps one loaded copy for each id.
 """
 
 from __future__ import annotations
@@ -25,18 +24,18 @@ _ZRAY = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 
 
 def export(code: Any, pickler: Any = None) -> tuple[bytes, bytes, list[Any]]:
-    """Pickle a function or class, with what it captures.
+    """Pickle a function or class, with everything that it captures.
 
-    What is importable by name everywhere goes by name; the rest (__main__, lambdas, closures) by
-    value, and global variables it uses with it, as they are now.
-    `pickler` replaces the default pickler.
+    Importable code is pickled by name. Other code (__main__, lambdas, closures) is pickled by
+    value, with the current values of the globals that it uses. `pickler` replaces the default
+    pickler.
 
     Returns:
-        Its 16-byte id (blake2b of the bytes), the bytes, and the ObjectRefs it captures: the
-        caller keeps them alive for as long as the code can be run.
+        The 16-byte id (blake2b of the pickle), the pickle, and the captured ObjectRefs, which the
+        caller must keep alive for as long as the code can run.
 
     Raises:
-        SerializationError: it captures something that cannot be pickled, or is over 100 MiB.
+        SerializationError: it captures something that cannot be pickled, or exceeds 100 MiB.
     """
     pickler = pickler or reducers.by_value_pickler(persistent=True)
     collected = contained_refs.start()
@@ -46,7 +45,7 @@ def export(code: Any, pickler: Any = None) -> tuple[bytes, bytes, list[Any]]:
         raise  # It captures a reference of a session that has ended.
     except Exception as error:
         if succeeds(partial(reducers.dump_by_value, code)):
-            raise  # It came from outside: a time limit of the program, say.
+            raise  # An asynchronous exception, such as the program's own timeout.
         raise _refusal(code, error) from error
     finally:
         refs = contained_refs.stop(collected)
@@ -55,7 +54,7 @@ def export(code: Any, pickler: Any = None) -> tuple[bytes, bytes, list[Any]]:
 
 
 def load(data: bytes) -> Any:
-    """Make the function or class that export() pickled.
+    """Load a function or class that export() has pickled.
 
     Raises:
         SerializationError: it needs something that this process lacks, such as a module.
@@ -68,8 +67,9 @@ def load(data: bytes) -> Any:
         if succeeds(partial(pickle.loads, data)):
             raise
         raise SerializationError(
-            f"a function or class could not be loaded in this process: {type(error).__name__}: "
-            f"{error}. What it imports by name must be installed on every node"
+            "a function or class could not be loaded in this process:"
+            f" {type(error).__name__}: {error}. The modules that it imports must be"
+            " installed on every node"
         ) from error
 
 
@@ -89,7 +89,7 @@ def _refusal(code: Any, error: Exception) -> SerializationError:
 
 
 def _check_size(code: Any, nbytes: int) -> None:
-    """Refuse what is over FUNCTION_BYTES_MAX, warn of what is over FUNCTION_BYTES_WARN."""
+    """Raise if the size exceeds FUNCTION_BYTES_MAX, and warn above FUNCTION_BYTES_WARN."""
     if nbytes <= FUNCTION_BYTES_WARN:
         return
     text = f"{_name(code)} is {nbytes / 2**20:.0f} MiB when pickled, because it captures large data"
@@ -100,7 +100,7 @@ def _check_size(code: Any, nbytes: int) -> None:
 
 
 def _levels_up_to_the_user() -> int:
-    """Return the stacklevel at which a warning of our caller names the line that has called us."""
+    """Return the stacklevel of the first frame outside zray, for the caller's warning."""
     level, frame = 1, sys._getframe(1)
     while frame.f_back is not None and frame.f_code.co_filename.startswith(_ZRAY):
         level, frame = level + 1, frame.f_back

@@ -1,8 +1,6 @@
-"""Which member of a value cannot be pickled.
+"""Finds the members of a value that cannot be pickled, like Ray's inspect_serializability().
 
-What    inspect_serializability() as in Ray: tries the value, then its members, down to the ones at
-        fault. refusal() is the error that names them.
-Never   runs on a path that succeeds: it pickles every member again.
+The search pickles every member again, so zray runs it only after a failure.
 """
 
 from __future__ import annotations
@@ -24,20 +22,20 @@ from .reducers import dump_by_value
 
 _MEMBERS_MAX = 1_000_000
 _TOGETHER = 256
-"""Members of one container that are tried at once: a long list need not be pickled one by one."""
+"""The number of a container's members that are tested in one pickle, to speed up long lists."""
 _CULPRITS_MAX = 3
 _OPAQUE = ("zray.refs", "zray.client.", "zray.session.", "zray.embedding.")
-"""Modules whose objects are named as a whole: their inner parts mean nothing to a user."""
+"""Modules whose objects are reported as a whole, because their internals would not help a user."""
 
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Failure:
-    """One thing that cannot be pickled.
+    """An object that cannot be pickled.
 
     Attributes:
-        obj: the thing itself.
-        name: how it is reached from the inspected object, such as "config.lock".
-        parent: the object that holds it; the inspected object itself for a top-level failure.
+        obj: the object.
+        name: its path from the inspected object, such as "config.lock".
+        parent: the object that holds it, or the inspected object itself for a top-level failure.
     """
 
     obj: Any
@@ -48,16 +46,16 @@ class Failure:
 def inspect_serializability(
     obj: Any, name: str | None = None, depth: int = 3, print_file: TextIO | None = None
 ) -> tuple[bool, set[Failure]]:
-    """Find out whether `obj` can be sent, and if not, what in it cannot.
+    """Check whether `obj` can be pickled, and report the members that cannot.
 
     Args:
         obj: a value, function or class.
-        name: what to call it in the report; its own name by default.
-        depth: how many levels of members to descend.
-        print_file: where the report goes; standard output by default.
+        name: the name to use in the report; by default the object's own.
+        depth: the number of levels of members to search.
+        print_file: the file for the report; by default standard output.
 
     Returns:
-        Whether it can be pickled, and the innermost members that cannot.
+        Whether the object can be pickled, and the innermost members that cannot.
     """
     label = name or getattr(obj, "__qualname__", None) or type(obj).__qualname__
     failures = _failures(obj, label, depth)
@@ -81,8 +79,8 @@ def culprits(obj: Any, name: str, depth: int = 20) -> list[str]:
 def _failures(obj: Any, name: str, depth: int) -> list[Failure]:
     if _refusal(obj) is None:
         return []
-    found = _descend(obj, name, depth, {id(obj)})
-    return found or [Failure(obj, name, obj)]
+    failures = _descend(obj, name, depth, {id(obj)})
+    return failures or [Failure(obj, name, obj)]
 
 
 def _descend(obj: Any, name: str, depth: int, seen: set[int]) -> list[Failure]:
@@ -102,15 +100,15 @@ def _descend(obj: Any, name: str, depth: int, seen: set[int]) -> list[Failure]:
 
 
 def _suspects(obj: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the members of `obj`, less those that can be pickled together."""
-    every = islice(members(obj), _MEMBERS_MAX)
-    while batch := list(islice(every, _TOGETHER)):
+    """Yield the members of `obj`, but skip each full batch that pickles without an error."""
+    all_members = islice(members(obj), _MEMBERS_MAX)
+    while batch := list(islice(all_members, _TOGETHER)):
         if len(batch) < _TOGETHER or _refusal([member for _suffix, member in batch]) is not None:
             yield from batch
 
 
 def _refusal(obj: Any) -> str | None:
-    """Why `obj` cannot be pickled; None where it can."""
+    """Return the reason why `obj` cannot be pickled, or None if it can."""
     refs = contained_refs.start()
     try:
         dump_by_value(obj, lambda _buffer: False)
@@ -122,7 +120,7 @@ def _refusal(obj: Any) -> str | None:
 
 
 def members(obj: Any) -> Iterator[tuple[str, Any]]:
-    """Yield what pickling `obj` would pickle: (how it is written after the object's name, it)."""
+    """Yield (path suffix, member) for each member that pickling `obj` would visit."""
     if isinstance(obj, dict):
         for key, value in obj.items():
             yield f"[{key!r}]", value
@@ -148,10 +146,10 @@ def members(obj: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _captured(function: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the variables that a function takes along."""
+    """Yield the variables and defaults that a function captures."""
     code = function.__code__
     for variable, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        if cell != type(cell)():  # A cell of a variable that is not assigned yet holds nothing.
+        if cell != type(cell)():  # The cell of an unassigned variable is empty.
             yield f" (captured variable {variable})", cell.cell_contents
     for variable in _names(code):
         if variable in function.__globals__:
@@ -163,7 +161,7 @@ def _captured(function: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _names(code: CodeType) -> Iterator[str]:
-    """Yield the names that code uses, and the functions defined in it."""
+    """Yield the names that a code object and its nested functions use."""
     yield from code.co_names
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
@@ -171,7 +169,7 @@ def _names(code: CodeType) -> Iterator[str]:
 
 
 def _attributes(obj: Any) -> Iterator[tuple[str, Any]]:
-    """Yield instance attributes, of __dict__ and of __slots__; and an exception's args."""
+    """Yield an instance's attributes from __dict__ and __slots__, and an exception's args."""
     if isinstance(obj, BaseException):
         yield ".args", obj.args
     for key, value in list(getattr(obj, "__dict__", {}).items()):
@@ -184,12 +182,12 @@ def _attributes(obj: Any) -> Iterator[tuple[str, Any]]:
 
 
 def refusal(parts: Mapping[str, Any], subject: str, error: BaseException) -> ZrayError:
-    """Say which member of what was given cannot be pickled, and what to do about it.
+    """Return an error that names the member that cannot be pickled, and suggests a fix.
 
     Args:
-        parts: what was given, by the names that the user is to read.
-        subject: what all of it is called.
-        error: what pickling it has raised.
+        parts: the values that were pickled, by the names to show to the user.
+        subject: a description of all of them together.
+        error: the exception that pickling raised.
     """
     if isinstance(error, MemoryError):
         return OutOfMemoryError(
@@ -202,9 +200,9 @@ def refusal(parts: Mapping[str, Any], subject: str, error: BaseException) -> Zra
             " sys.setrecursionlimit on both sides"
         )
     reason = f"{type(error).__name__}: {error}"
-    found = [path for name, part in parts.items() for path in culprits(part, name)]
+    paths = [path for name, part in parts.items() for path in culprits(part, name)]
     return SerializationError(
-        f"{subject} cannot be pickled ({reason}); at fault: {', '.join(found or parts)}. Leave it"
+        f"{subject} cannot be pickled ({reason}); at fault: {', '.join(paths or parts)}. Leave it"
         " out, create it where it is used, or give its class a __reduce__ or"
         " zray.util.register_serializer"
     )

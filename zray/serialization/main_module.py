@@ -1,9 +1,9 @@
-"""What has come here of a program's __main__ is found in ours by its name.
+"""Makes by-value code from the program's __main__ visible in a worker's __main__.
 
-What    pickle, and with it torch.save(), joblib and multiprocessing, names a class or function by
-        its module, and refuses it where that does not have it. A worker's __main__ is zray's own:
-        it answers for what tasks have brought. What they save so is read again by the program.
-Never   keeps any of it alive, or answers in a program of the user.
+pickle, and therefore torch.save(), joblib and multiprocessing, refuses a class or function that it
+cannot find in its module. A worker's __main__ is zray's own, so it gets a __getattr__ that returns
+the definitions that tasks have brought. The program can then load what a task has saved. The
+definitions are held weakly, and the __main__ of a user's program is never modified.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from weakref import WeakValueDictionary
 _come: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
 
-def note(made: Any) -> None:
-    """Remember a class or function that was made here, if it has a name in __main__."""
-    if made.__module__ == "__main__" and made.__qualname__.isidentifier():
-        _come[made.__qualname__] = made
+def note(definition: Any) -> None:
+    """Register a received class or function, if it has a top-level name in __main__."""
+    if definition.__module__ == "__main__" and definition.__qualname__.isidentifier():
+        _come[definition.__qualname__] = definition
 
 
 def answer() -> None:
-    """Have this process's __main__ answer for them; it has to be a worker."""
+    """Install the __getattr__ in this process's __main__. Only a worker may call this."""
     vars(sys.modules["__main__"])["__getattr__"] = _named
 
 
 def _named(name: str) -> Any:
-    found = _come.get(name)
-    if found is None:
+    definition = _come.get(name)
+    if definition is None:
         raise AttributeError(f"module '__main__' has no attribute {name!r}")
-    return found
+    return definition

@@ -1,9 +1,9 @@
 """Pickles arguments and results.
 
-dump_sending() uses the C pickler, and names by-value classes and the code of by-value functions by
+dump_fast() uses the C pickler, and names by-value classes and the code of by-value functions by
 their digests (class_cache.py, closures.py). It returns None if it cannot prove that the receiver
-will get what cloudpickle would give. dump_sending_by_value() then pickles the whole value with
-cloudpickle. The two never mix, so the objects in one value keep their identities.
+will get what cloudpickle would give. dump_with_cloudpickle() then pickles the whole value. The two
+never mix, so the objects in one value keep their identities.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from .reducers import (
 from .snapshots import NotCacheableError, is_by_reference
 
 INBAND_BUFFER_BYTES_MAX = 4096
-"""Buffers below this are copied into the pickle: a buffer of its own costs 1 us on each side."""
+"""Smaller buffers are copied into the pickle. An out-of-band buffer costs 1 us on each side."""
 
 Sent = tuple[bytes, tuple[memoryview, ...], tuple[Any, ...]]
-"""A pickle, the buffers that stay outside of it, and the references in it."""
+"""A pickle, its out-of-band buffers, and the references in it."""
 
 _LOADERS = frozenset(
     (
@@ -39,7 +39,7 @@ _LOADERS = frozenset(
 
 
 class Output:
-    """What a pickler writes to: the pickle in parts, and large buffers as they are."""
+    """A pickler's destination: the parts of the pickle, and the out-of-band buffers."""
 
     __slots__ = ("buffers", "copied_bytes", "parts", "write")
 
@@ -48,10 +48,10 @@ class Output:
         self.write = self.parts.append
         self.buffers: list[memoryview] = []
         self.copied_bytes = 0
-        """Of the buffers that went into the pickle."""
+        """The total size of the buffers that were copied into the pickle."""
 
     def keep(self, buffer: pickle.PickleBuffer) -> bool:
-        """Take a large buffer; True: it is small, and pickle is to copy it."""
+        """Take a large buffer out of band; return True if it is small and pickle must copy it."""
         flat = buffer.raw()
         if len(flat) < INBAND_BUFFER_BYTES_MAX:
             self.copied_bytes += len(flat)
@@ -70,7 +70,7 @@ class _SendingPickler(pickle.Pickler):
         self.definitions = class_cache.Definitions()
         self.function_ids: list[int] = []
         self.namespaces: dict[int, dict[str, Any]] = {}
-        """By the id of a function's globals: the dict that stands for them in the pickle."""
+        """The dict that stands for each function's globals in the pickle, by id(globals)."""
         self.may_name_main = False
         """Whether an object has reduced itself, which it may do to a name in __main__."""
 
@@ -108,7 +108,7 @@ class _SendingPickler(pickle.Pickler):
 _idle: list[_SendingPickler] = []
 """Creating a pickler costs more than pickling a small value, so finished picklers are reused."""
 _REUSED_BYTES_MAX = 4096
-"""A pickler that has written more than this, arrays apart, may keep a large memo table."""
+"""A pickler that has written more than this, not counting arrays, may keep a large memo."""
 
 
 def dump_sending(value: Any) -> Sent | None:
@@ -132,9 +132,9 @@ def dump_sending(value: Any) -> Sent | None:
         if b"__main__" in inband or learn_reducers(inband):
             return None
         pickler.may_name_main = False
-    sent: Sent = inband, (), ()
+    pickled: Sent = inband, (), ()
     if output.buffers or pickler.refs:
-        sent = inband, tuple(output.buffers), tuple(pickler.refs)
+        pickled = inband, tuple(output.buffers), tuple(pickler.refs)
         output.buffers, pickler.refs = [], []
     if len(inband) - output.copied_bytes <= _REUSED_BYTES_MAX:
         # Clearing may run finalizers that pickle, so the pickler becomes idle only afterwards.
@@ -145,9 +145,9 @@ def dump_sending(value: Any) -> Sent | None:
             pickler.namespaces.clear()
         pickler.clear_memo()
         _idle.append(pickler)
-    return sent
+    return pickled
 
 
-def dump_sending_by_value(value: Any, keep: BufferCallback) -> bytes:
-    """Pickle a value and all its by-value code with cloudpickle; `keep` takes large buffers."""
-    return dump_by_value(value, keep)
+def dump_sending_by_value(value: Any, buffer_callback: BufferCallback) -> bytes:
+    """Pickle a value and all its by-value code with cloudpickle."""
+    return dump_by_value(value, buffer_callback)

@@ -30,26 +30,26 @@ _PART_BYTES_MIN = 64 * 1024
 _PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 custom_reducers: dict[type[Any], Reducer] = {}
-"""Exact type -> reducer."""
+"""The reducers by exact type."""
 
 
 def register_serializer(
     cls: type[Any], *, serializer: Callable[[Any], Any], deserializer: Callable[[Any], Any]
 ) -> None:
-    """Pickle instances of exactly `cls` through a pair of functions, in this process.
+    """Pickle instances of exactly `cls` with a pair of functions, in this process.
 
-    The deserializer travels with each value, so readers need no registration.
+    The deserializer is sent with each value, so readers need no registration.
 
     Args:
-        cls: the type; instances of its subclasses are not affected.
-        serializer: takes an instance, returns something that can be pickled.
-        deserializer: takes what the serializer returned, returns the instance.
+        cls: the type. Instances of its subclasses are not affected.
+        serializer: converts an instance to a value that can be pickled.
+        deserializer: converts the serializer's result back to an instance.
 
     Raises:
-        TypeError: `cls` is no class, or one of the functions is not callable.
+        TypeError: `cls` is not a class, or one of the functions is not callable.
     """
-    given: Any = cls
-    if not isinstance(given, type):
+    candidate: Any = cls
+    if not isinstance(candidate, type):
         raise TypeError(f"register_serializer needs a class, not {cls!r}")
     if not all(map(callable, (serializer, deserializer))):
         raise TypeError("register_serializer needs a callable serializer and deserializer")
@@ -61,7 +61,7 @@ def register_serializer(
 
 
 def deregister_serializer(cls: type[Any]) -> None:
-    """Undo register_serializer for `cls`; do nothing where none is registered."""
+    """Undo register_serializer() for `cls`. Do nothing if no serializer is registered."""
     custom_reducers.pop(cls, None)
 
 
@@ -70,27 +70,28 @@ def _deserialize(deserializer: Callable[[Any], Any], payload: Any) -> Any:
 
 
 reducers_of_refs: dict[type[Any], Callable[[Any, list[Any]], tuple[Any, ...]]] = {}
-"""Exact type -> what pickles it and appends the references in it to the list."""
+"""Reducers by exact type that also append the value's ObjectRefs to a list."""
 
 
-def dump_by_value(value: Any, keep: BufferCallback | None = None, pickler: Any = None) -> bytes:
-    """Pickle with cloudpickle: code of __main__, lambdas and closures travel with the value.
+def dump_by_value(
+    value: Any, buffer_callback: BufferCallback | None = None, pickler: Any = None
+) -> bytes:
+    """Pickle a value with cloudpickle, which includes lambdas, closures and code of __main__.
 
     Args:
-        value: what to pickle.
-        keep: takes large buffers.
-        pickler: creates the pickler, if by_value_pickler() is not to be used.
+        buffer_callback: takes the out-of-band buffers.
+        pickler: a pickler factory to use in place of by_value_pickler().
     """
     learn_tensors()
-    _learn_state()  # Without it such a value can't be read; one of another kind is only larger.
+    _learn_state()  # Required for correctness. The Arrow reducer only saves space.
     file = io.BytesIO()
-    (pickler or by_value_pickler())(file, protocol=5, buffer_callback=keep).dump(value)
+    (pickler or by_value_pickler())(file, protocol=5, buffer_callback=buffer_callback).dump(value)
     return file.getvalue()
 
 
 @lru_cache(maxsize=2)
 def by_value_pickler(*, persistent: bool = False) -> Any:
-    """Return a subclass of cloudpickle's Pickler that uses the table.
+    """Return a subclass of cloudpickle's Pickler that uses the custom reducers.
 
     Args:
         persistent: the pickle is a remote function or an actor class, whose globals persist.
@@ -106,9 +107,9 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
         return _rebuild_code, (make, parts, code.co_filename, *sources.publish(code), _PYTHON)
 
     class ByValuePickler(base):  # type: ignore[misc]
-        """cloudpickle's Pickler with our table before its own."""
+        """cloudpickle's Pickler, in which zray's reducers take precedence."""
 
-        # A class attribute: the C base reads it once, when an instance is made.
+        # This must be a class attribute, because the C base class reads it only in __init__.
         dispatch_table: ClassVar[Any] = ChainMap[Any, Any](
             custom_reducers,
             {**REDUCERS, type(lru_cache(len)): _reduce_cached, CodeType: keep_name},
@@ -166,11 +167,11 @@ def _rebuild_code(
     is_main: bool,
     python: str = _PYTHON,
 ) -> Any:
-    """Make a code object and restore its file name, which some cloudpickles replace.
+    """Create a code object and restore its file name, which some cloudpickle versions replace.
 
     Pickles of zray 0.1.0 call this function without `python`.
     """
-    if python != _PYTHON:  # Bytecode of another version crashes the interpreter, or worse.
+    if python != _PYTHON:  # Bytecode of another version can crash the interpreter.
         raise SerializationError(
             f"code from {filename} was pickled by Python {python}, and this process runs Python"
             f" {_PYTHON}: use Python {python} here too"
@@ -180,7 +181,7 @@ def _rebuild_code(
 
 
 def _reduce_cached(function: Any) -> Any:
-    """A cached function of __main__ by value, with an empty cache: its own way is by name."""
+    """Reduce an lru_cache function of __main__ by value, with an empty cache."""
     if getattr(function, "__module__", None) != "__main__":
         return function.__reduce__()
     parameters = function.cache_parameters()
@@ -192,9 +193,9 @@ def _rebuild_cached(function: Any, maxsize: int | None, typed: bool) -> Any:
 
 
 def _noted(function: FunctionType, reduced: Any) -> Any:
-    """Return what cloudpickle has reduced a function to, so that __main__ has it when it comes."""
-    is_found = function.__module__ == "__main__" and function.__qualname__.isidentifier()
-    if not is_found or type(reduced) is not tuple or len(reduced) < class_state.REDUCTION_LEN:
+    """Amend cloudpickle's reduction of a function, so that loading registers it in __main__."""
+    is_top_level = function.__module__ == "__main__" and function.__qualname__.isidentifier()
+    if not is_top_level or type(reduced) is not tuple or len(reduced) < class_state.REDUCTION_LEN:
         return reduced
     make, arguments, state, items, pairs, fill = reduced
     return make, arguments, (fill, state), items, pairs, _comes
@@ -207,16 +208,16 @@ def _comes(function: FunctionType, state: tuple[Any, Any]) -> None:
 
 
 def learn_reducers(inband: bytes) -> bool:
-    """Install the reducers for what this pickle contains; True where one was not there before.
+    """Install the reducers for the types in this pickle; return whether any was missing.
 
-    Done after the first table was met, so that programs without tables pay nothing.
+    They are installed only after such a value has appeared, so that other programs pay nothing.
     """
-    learned = False
+    installed = False
     arrow = sys.modules.get("pyarrow")
     if arrow is not None and b"pyarrow.lib" in inband and arrow.Table not in custom_reducers:
         custom_reducers[arrow.Table] = custom_reducers[arrow.RecordBatch] = _reduce_table
-        learned = True
-    return (b"starlette.datastructures" in inband and _learn_state()) or learned
+        installed = True
+    return (b"starlette.datastructures" in inband and _learn_state()) or installed
 
 
 def learn_tensors() -> bool:
@@ -229,7 +230,7 @@ def learn_tensors() -> bool:
 
 
 def _learn_state() -> bool:
-    """Install the reducer for the state of web applications; True where it was not there before."""
+    """Install the reducer for starlette's State; return whether it was missing."""
     kind = getattr(sys.modules.get("starlette.datastructures"), "State", None)
     if kind is None or kind in custom_reducers:
         return False
@@ -238,12 +239,12 @@ def _learn_state() -> bool:
 
 
 def _reduce_state(state: Any) -> Any:
-    """By its values: one that has none yet, as pickle makes it, looks for them in itself."""
+    """Reduce a State by its values. Unpickling an empty one would recurse in __getattr__."""
     return type(state), (state._state,)
 
 
 def _reduce_table(table: Any) -> Any:
-    """A part of a larger table by its own bytes: pyarrow pickles all that it was cut from."""
+    """Reduce a slice of an Arrow table to its own bytes. pyarrow would pickle the whole table."""
     whole_bytes = table.get_total_buffer_size()
     if whole_bytes <= _PART_BYTES_MIN or table.nbytes * 2 > whole_bytes:
         return table.__reduce_ex__(5)

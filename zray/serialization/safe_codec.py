@@ -1,11 +1,9 @@
-"""Values that are data and nothing else: what may come from somebody who may not ship code.
+"""A codec for plain data, which is safe to read from clients that may not send code.
 
-What    A blob of codec 4: MessagePack of plain values, with numpy's arrays as raw buffers beside
-        it. Reading one builds None, bool, int, float, complex, str, bytes (of a bytearray too),
-        list, tuple, dict, set, frozenset, datetime, arrays and scalars of numpy's plain dtypes,
-        whatever the bytes are: no class is looked up, no function is called by a name in them.
-Never   pickles or unpickles; takes a subclass for its base.
-Spec    docs/reference/protocol.md, "Blob"; MessagePack.
+A blob of codec 4 is MessagePack, followed by the raw buffers of its numpy arrays. Whatever the
+bytes are, decoding builds only None, bool, int, float, complex, str, bytes, list, tuple, dict, set,
+frozenset, datetime, and arrays and scalars of numpy's plain dtypes. It never unpickles, and never
+looks up a class or function by name. A bytearray arrives as bytes. Subclasses are rejected.
 """
 
 from __future__ import annotations
@@ -28,22 +26,22 @@ _DTYPE = re.compile(r"[<>|=]?[biufcmMSU][0-9]*(\[[0-9a-z]+\])?")
 _LOCKED = "read-only"
 _BUFFERS_MAX = 1 << 16
 _DEPTH_MAX = 32
-"""Tuples and sets within each other: every level takes 40 KB of the reader's stack, and a reader
-that runs out of it dies without a word."""
+"""The deepest nesting of tuples and sets. Each level takes 40 KB of the reader's C stack, and a
+stack overflow would kill the reader silently."""
 _PLAIN = (
     "None, bool, int, float, complex, str, bytes, list, tuple, dict, set, frozenset and"
     " numpy arrays of numbers, strings and times"
 )
 
 
-# -- to bytes --------------------------------------------------------------------------------------
+# -- Encoding ------------------------------------------------------------------------------------
 
 
 def encode_data(value: Any) -> bytes:
-    """Return a value as a blob that holds data only.
+    """Encode a value as a blob of plain data.
 
     Raises:
-        SerializationError: a part of it is none of the types that are data; the message names it.
+        SerializationError: the value contains an unsupported type; the message names it.
     """
     buffers: list[bytes] = []
     inband = _pack(value, buffers, 0)
@@ -51,13 +49,13 @@ def encode_data(value: Any) -> bytes:
 
 
 def data_blob(inband: bytes, buffers: Sequence[bytes | memoryview] = ()) -> bytes:
-    """Return the blob of a value that is packed, with the memory of its arrays behind it."""
-    head = _HEADER.pack(DATA_HEAD, len(buffers), len(inband)) + inband
+    """Return the blob for a packed value and the buffers of its arrays."""
+    header = _HEADER.pack(DATA_HEAD, len(buffers), len(inband)) + inband
     if not buffers:
-        return head
-    head += struct.pack(f"<{len(buffers)}Q", *map(len, buffers))
-    parts: list[bytes | memoryview] = [head]
-    end = len(head)
+        return header
+    header += struct.pack(f"<{len(buffers)}Q", *map(len, buffers))
+    parts: list[bytes | memoryview] = [header]
+    end = len(header)
     for buffer in buffers:
         parts += (bytes(-end % ALIGNMENT_BYTES), buffer)
         end += -end % ALIGNMENT_BYTES + len(buffer)
@@ -67,21 +65,21 @@ def data_blob(inband: bytes, buffers: Sequence[bytes | memoryview] = ()) -> byte
 def _pack(value: Any, buffers: list[bytes], depth: int) -> bytes:
     if depth > _DEPTH_MAX:
         raise SerializationError(
-            f"only data can be sent here, and tuples and sets in each other {_DEPTH_MAX} times at"
-            " most: make it flatter, or use lists"
+            f"only data can be sent here, with tuples and sets nested at most {_DEPTH_MAX}"
+            " deep: make it flatter, or use lists"
         )
 
     def other(part: Any) -> Any:
         return _extension(part, buffers, depth + 1)
 
     try:
-        # Strict: a tuple is no list, and an instance of a subclass is not its base.
+        # strict_types sends tuples and subclasses to the callback.
         packed = cast("bytes", msgpack.packb(value, default=other, strict_types=True))
     except SerializationError:
         raise
     except (ValueError, OverflowError, RecursionError, TypeError) as error:
         raise SerializationError(
-            f"only data can be sent here, and this cannot be: {error}"
+            f"only data can be sent here, and this value is not: {error}"
         ) from None
     return packed
 
@@ -103,7 +101,7 @@ def _extension(part: Any, buffers: list[bytes], depth: int) -> Any:
     if numpy is not None and (kind is numpy.ndarray or isinstance(part, numpy.generic)):
         return _array(part, kind is numpy.ndarray, buffers)
     raise SerializationError(
-        f"only data can be sent here: {kind.__module__}.{kind.__qualname__} is none of {_PLAIN}."
+        f"only data can be sent here: {kind.__module__}.{kind.__qualname__} is not one of {_PLAIN}."
         " Send what it is made of, and make the object where it is used"
     )
 
@@ -123,47 +121,47 @@ def _array(part: Any, is_array: bool, buffers: list[bytes]) -> Any:
     buffers.append(array.tobytes())
     fields = [name, list(array.shape), len(buffers) - 1]
     if is_array and not array.flags.writeable:
-        fields.append(_LOCKED)  # What its owner has locked stays locked at whoever reads it.
+        fields.append(_LOCKED)  # A read-only array stays read-only at the reader.
     return msgpack.ExtType(_ARRAY if is_array else _SCALAR, msgpack.packb(fields))
 
 
-# -- from bytes ------------------------------------------------------------------------------------
+# -- Decoding ------------------------------------------------------------------------------------
 
 
 def decode_data(inband: memoryview, buffers: Sequence[memoryview], *, writable: bool) -> Any:
-    """Return the value of the parts of a blob of this codec.
+    """Decode the parts of a blob of plain data.
 
     Args:
-        inband: MessagePack.
-        buffers: those of its arrays, which are views of them.
-        writable: whether arrays can be written to that could not be when they were sent.
+        inband: the MessagePack bytes.
+        buffers: the buffers that the decoded arrays will view.
+        writable: make even the arrays that were sent read-only writable.
 
-    Raises ValueError, TypeError and what msgpack raises where the bytes are malformed.
+    Raises ValueError, TypeError or msgpack's errors if the bytes are malformed.
     """
 
     depth = 0
 
     def read(packed: bytes | memoryview) -> Any:
-        # Times: only clients of other languages have sent MessagePack's own.
+        # Only clients in other languages send MessagePack timestamps.
         return msgpack.unpackb(packed, ext_hook=extension, strict_map_key=False, timestamp=3)
 
     def extension(code: int, packed: bytes) -> Any:
         if code in (_ARRAY, _SCALAR):
-            array, is_locked = _rebuilt(read(packed), buffers)
+            array, is_read_only = _rebuilt(read(packed), buffers)
             if code == _SCALAR:
                 return array[()]
-            if is_locked and not writable:
+            if is_read_only and not writable:
                 array.flags.writeable = False
             return array
-        maker = _MAKERS.get(code)
-        if maker is None:
+        constructor = _MAKERS.get(code)
+        if constructor is None:
             raise ValueError(f"an extension of the unknown kind {code}")
-        return maker(nested(packed) if code in _NESTED else packed)
+        return constructor(nested(packed) if code in _NESTED else packed)
 
     def nested(packed: bytes) -> Any:
         nonlocal depth
         if depth >= _DEPTH_MAX:
-            raise ValueError(f"tuples and sets in each other more than {_DEPTH_MAX} times")
+            raise ValueError(f"tuples and sets are nested more than {_DEPTH_MAX} deep")
         depth += 1
         try:
             return read(packed)
@@ -176,19 +174,19 @@ def decode_data(inband: memoryview, buffers: Sequence[memoryview], *, writable: 
 def _rebuilt(fields: Any, buffers: Sequence[memoryview]) -> tuple[Any, bool]:
     import numpy as np
 
-    name, shape, index, *locked = fields
-    if locked not in ([], [_LOCKED]):
-        raise ValueError("an array with more than its fields")
+    name, shape, index, *flags = fields
+    if flags not in ([], [_LOCKED]):
+        raise ValueError("an array has unexpected fields")
     if type(name) is not str or not _DTYPE.fullmatch(name):
-        raise ValueError(f"{name!r} is no dtype of plain data")
+        raise ValueError(f"{name!r} is not a dtype of plain data")
     if type(index) is not int or not 0 <= index < len(buffers):
         raise ValueError("an array without its buffer")
     if type(shape) is not list or not all(type(each) is int and each >= 0 for each in shape):
         raise ValueError("an array without a shape")
     dtype = np.dtype(name)
     if dtype.hasobject:
-        raise ValueError(f"{name!r} is no dtype of plain data")
-    return np.ndarray(tuple(shape), dtype, buffers[index]), bool(locked)
+        raise ValueError(f"{name!r} is not a dtype of plain data")
+    return np.ndarray(tuple(shape), dtype, buffers[index]), bool(flags)
 
 
 def _complex(packed: bytes) -> complex:

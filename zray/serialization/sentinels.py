@@ -1,7 +1,7 @@
 """Keeps `x is SENTINEL` true for a value that returns to the process that defined its class.
 
 That process keeps its own class (class_state.py), whose methods compare with the original sentinel
-and not with an unpickled copy. So a sentinel of a by-value class is pickled with the place where
+and not with an unpickled copy. So a sentinel of a by-value class is pickled with the path by which
 the class refers to it, and the defining process gets its original back if that has the same state.
 
 A sentinel here is an object() or a plain instance whose attributes are strings. If the class's code
@@ -30,16 +30,16 @@ def reductions(cls: type[Any]) -> dict[int, tuple[Any, ...]]:
     """Return the reductions of the sentinels that a class refers to, by their ids."""
     variables, compared = _variables(cls)
     return {
-        id(value): (load_sentinel, (cls, place, type(value), _state(value)))
-        for place, value in variables
-        if _is_sentinel(value, _ATOMS if place[-1] in compared else (str,))
+        id(value): (load_sentinel, (cls, path, type(value), _state(value)))
+        for path, value in variables
+        if _is_sentinel(value, _ATOMS if path[-1] in compared else (str,))
     }
 
 
-def load_sentinel(cls: type[Any], place: Any, kind: Any, state: dict[str, Any]) -> Any:
+def load_sentinel(cls: type[Any], path: Any, kind: Any, state: dict[str, Any]) -> Any:
     """Return the original sentinel if this process has it. Stored pickles name this function."""
     if class_state.is_local(cls):
-        original = dict(_variables(cls)[0]).get(place)
+        original = dict(_variables(cls)[0]).get(path)
         if type(original) is kind and _is_sentinel(original, _ATOMS) and _state(original) == state:
             return original
     sentinel = object.__new__(kind)
@@ -55,11 +55,11 @@ def _state(value: Any) -> dict[str, Any]:
 
 
 def _variables(cls: type[Any]) -> tuple[list[tuple[tuple[str, ...], Any]], set[Any]]:
-    """Return what a class refers to, by place, and the names that its code compares with `is`."""
+    """Return a class's (path, value) references, and the names that it compares with `is`."""
     variables: list[Any] = [((name,), value) for name, value in sorted(vars(cls).items())]
     seen: set[FunctionType] = set()
     compared: set[Any] = set()
-    for place, value in variables:  # Both lists grow during their loops.
+    for path, value in variables:  # Both lists grow during their loops.
         function: Any = value.fget if type(value) is property else value
         if type(function) in (classmethod, staticmethod):
             function = function.__func__
@@ -70,16 +70,25 @@ def _variables(cls: type[Any]) -> tuple[list[tuple[tuple[str, ...], Any]], set[A
         for code in codes:
             codes += [each for each in code.co_consts if type(each) is CodeType]
             names = [name for name in code.co_names if name in namespace]
-            variables += [((*place, name), namespace[name]) for name in names]
+            variables += [((*path, name), namespace[name]) for name in names]
             compared |= _compared_names(code)
     return variables, compared
 
 
 @lru_cache(maxsize=4096)
 def _compared_names(code: CodeType) -> set[Any]:
-    steps = list(dis.get_instructions(code))
-    near = (steps[max(0, at - 3) : at] for at, step in enumerate(steps) if step.opname == "IS_OP")
-    return {step.argval for operands in near for step in operands if step.opcode in dis.hasname}
+    instructions = list(dis.get_instructions(code))
+    near = (
+        instructions[max(0, at - 3) : at]
+        for at, instruction in enumerate(instructions)
+        if instruction.opname == "IS_OP"
+    )
+    return {
+        instruction.argval
+        for operands in near
+        for instruction in operands
+        if instruction.opcode in dis.hasname
+    }
 
 
 def _is_sentinel(value: Any, atoms: tuple[type[Any], ...]) -> bool:

@@ -54,7 +54,7 @@ _IMMUTABLE_TYPES = {
 }
 
 wrappers: dict[type[Any], Callable[[Any], Any]] = {}
-"""Exact type -> callable that returns the wrapped function, or None if more than it may change."""
+"""Functions by exact type that return the wrapped function, or None if more may change."""
 
 
 def is_immutable(value: Any) -> bool:
@@ -71,7 +71,7 @@ def is_immutable(value: Any) -> bool:
 
 
 _ATOMS = frozenset((int, float, bool, type(None), type(Ellipsis), type(NotImplemented)))
-"""pickle does not preserve the identity of these, or they are singletons."""
+"""Types that are singletons, or whose identity pickle does not preserve."""
 _C_DESCRIPTORS = (MemberDescriptorType, MethodDescriptorType, WrapperDescriptorType)
 _TYPING_FIELDS = (
     *("__origin__", "__args__", "__metadata__", "__bound__", "__constraints__"),
@@ -92,7 +92,7 @@ _DYNAMIC_ACCESS = frozenset(("globals", "exec", "eval"))
 _CONTAINERS = (dict, list, set)
 _ITEMS_MAX = 2048
 _ARRAY_BYTES_MAX = 64 * 1024
-"""Both sides compare all items and array bytes for each value, so their amount is bounded."""
+"""Both sides compare all items and array bytes for each value, so these are bounded."""
 _TUPLE_HEADER_BYTES, _POINTER_BYTES = tuple.__basicsize__, tuple.__itemsize__
 _TYPE_IS_HEAP = 1 << 9
 _LRU_CACHE = type(lru_cache(len))
@@ -113,17 +113,17 @@ def modules_by_value() -> set[str]:
 def is_by_reference(value: Any) -> bool:
     """Return whether cloudpickle pickles this class, function or module by its name."""
     if isinstance(value, ModuleType):
-        name, found = value.__name__, sys.modules.get(value.__name__)
+        name, resolved = value.__name__, sys.modules.get(value.__name__)
     elif isinstance(value, type) and not value.__flags__ & _TYPE_IS_HEAP:
         return True
     else:
         name = value.__module__
         if name == "__main__":
             return False
-        found = sys.modules.get(name)
+        resolved = sys.modules.get(name)
         for part in value.__qualname__.split("."):
-            found = getattr(found, part, None)
-    if found is not value:
+            resolved = getattr(resolved, part, None)
+    if resolved is not value:
         return False
     registered = modules_by_value()
     return not (registered and any(f"{name}.".startswith(f"{each}.") for each in registered))
@@ -221,7 +221,7 @@ class Snapshot:
             if name in _METADATA:
                 self._add_contents(value)
             else:
-                # Most instances share the default of a field, which is a value and no sentinel.
+                # Most instances share a field's default, which is a value and not a sentinel.
                 self.add(value, named=not name.startswith("__") and name not in fields)
 
     def add(self, value: Any, *, named: bool = False) -> None:

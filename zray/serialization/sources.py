@@ -1,10 +1,9 @@
-"""The source of code that travels by value: the text of its file, named by its hash.
+"""Sends the source text of by-value code, so that workers can show it.
 
-What    publish() names the text that a code object was made from and has it sent once; bring()
-        fetches the text of a name, once, and gives it to linecache, which is where tracebacks,
-        inspect, warnings and debuggers look. So they show what the driver has, be it a script that
-        is on no other node or a cell of a notebook that is in no file.
-Never   opens a socket, or fails a value for a text that can't be had: code runs without it.
+publish() stores the text of a code object's file in the GCS once, under its hash. install() fetches
+the text once and gives it to linecache, which tracebacks, inspect, warnings and debuggers all use.
+They then show the driver's source, even for a notebook cell or a script that exists on no other
+node. If the text is unavailable, the code still runs.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ from zray.protocol.limits import FUNCTION_BYTES_WARN
 
 SOURCE_ID_BYTES = 16
 _FRESH_S = 1.0
-"""A file may be edited and run again in one session, so it is looked at anew after so long."""
+"""A file may be edited and run again within a session, so it is checked again after this time."""
 _SHARED_NAMES = frozenset(("<string>", "<stdin>"))
-"""What many pieces of code are called, of which linecache could show one."""
+"""File names that many pieces of code share, of which linecache could show only one."""
 
 
 class _Text(NamedTuple):
@@ -37,9 +36,9 @@ class _Text(NamedTuple):
 
 
 _texts: dict[str, _Text] = {}
-"""By name of the file: what was published last, or brought."""
+"""The text that was last published or installed, by file name."""
 _asked: dict[str, bytes] = {}
-"""By name of the file: the identity that was asked for last, whether it came or not."""
+"""The source id that was last requested for each file name, whether or not it arrived."""
 _current: Callable[[], Any] | None = None
 _fetch: Callable[[bytes], bytes] | None = None
 
@@ -47,35 +46,34 @@ _fetch: Callable[[bytes], bytes] | None = None
 _of_session: list[dict[Any, Any]] = []
 
 
-def forget_with_session(known: dict[Any, Any]) -> None:
-    """Have code that is known as sent forgotten when a session begins: its text is sent with it."""
-    _of_session.append(known)
+def forget_with_session(cache: dict[Any, Any]) -> None:
+    """Have a cache of sent code cleared for each new session, which needs the source again."""
+    _of_session.append(cache)
 
 
 def set_current(current: Callable[[], Any]) -> None:
-    """Tell how to find this process's runtime, whose function table keeps texts
-    (zray/_global_state.py does)."""
+    """Set the function that returns this process's CoreWorker (zray/_global_state.py)."""
     global _current
     _current = current
-    for known in _of_session:
-        known.clear()
+    for cache in _of_session:
+        cache.clear()
 
 
 def current_runtime() -> Any:
-    """Return this process's runtime, which keeps code and fetches it; None: there is none."""
+    """Return this process's CoreWorker, which stores and fetches code, or None."""
     return _current() if _current is not None else None
 
 
 def set_fetch(fetch: Callable[[bytes], bytes]) -> None:
-    """Tell how a text is had by its identity (workers do; who has no way shows its own files)."""
+    """Set the function that fetches a text by its id. Without one, local files are shown."""
     global _fetch
     _fetch = fetch
 
 
 def publish(code: CodeType) -> tuple[bytes, bool]:
-    """Return the identity of the text that `code` was made from, b"" where there is none.
+    """Store the source of a code object, and return its id (b"" if there is no source).
 
-    And whether that is the file of __main__, by whose name inspect finds a class.
+    Also return whether the file is that of __main__, which inspect needs in order to find a class.
     """
     text = _texts.get(code.co_filename)
     if text is None or time.monotonic() - text.looked_at_s > _FRESH_S:
@@ -87,37 +85,37 @@ def publish(code: CodeType) -> tuple[bytes, bool]:
     return text.identity, code.co_filename == getattr(sys.modules.get("__main__"), "__file__", 0)
 
 
-def bring(filename: str, identity: bytes, is_main: bool) -> None:
-    """Have linecache show the text `identity` for `filename`."""
-    if not identity or _fetch is None or _asked.get(filename) == identity:
+def bring(filename: str, source_id: bytes, is_main: bool) -> None:
+    """Make linecache show the text with this id for `filename`."""
+    if not source_id or _fetch is None or _asked.get(filename) == source_id:
         return
-    _asked[filename] = identity
+    _asked[filename] = source_id
     known = _texts.get(filename)
-    if known is not None and known.identity == identity:
+    if known is not None and known.identity == source_id:
         return
     try:
-        data = _fetch(identity)
+        data = _fetch(source_id)
     except ZrayError:
-        return  # Its job has ended, say. The traceback then has the names and numbers of lines.
+        return  # Its job may have ended. Tracebacks still have file names and line numbers.
     lines = io.StringIO(data.decode("utf-8", "surrogatepass")).readlines()
-    # Without a time of change, linecache keeps an entry whatever lies under that name here.
+    # linecache keeps an entry without an mtime, even if a local file has the same name.
     linecache.cache[filename] = (len(data), None, lines, filename)
-    _texts[filename] = _Text(identity, data, lines, time.monotonic())
+    _texts[filename] = _Text(source_id, data, lines, time.monotonic())
     if is_main:
         sys.modules["__main__"].__file__ = filename
 
 
 def _read(code: CodeType, known: _Text | None) -> _Text:
-    """Read the text of a code object's file as it is now."""
+    """Read the current text of a code object's file."""
     name, now = code.co_filename, time.monotonic()
     if name in _SHARED_NAMES:
         return _Text(b"", b"", [], now)
     linecache.checkcache(name)
-    # A program may come through a pipe: to read that again would wait for ever.
+    # The program may have come through a pipe, and reading that again would block forever.
     is_file = os.path.isfile(name) or not os.path.exists(name)
     lines = linecache.getlines(name) if is_file else []
     if not lines and name.startswith("<"):
-        # From Python 3.13 on, what is typed at the prompt is kept by code and not by name.
+        # From Python 3.13 on, interactive input is cached by code object and not by name.
         lines = getattr(linecache, "_getlines_from_code", lambda _code: [])(code)
     if known is not None and known.lines is lines:
         return known._replace(looked_at_s=now)

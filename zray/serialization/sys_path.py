@@ -1,9 +1,8 @@
-"""Folders that a program imports from since its session began: workers look there, too.
+"""Tells workers about the entries that a program has added to sys.path since it connected.
 
-What    A node tells its workers what sys.path was when the program connected. In a notebook it
-        often grows later. Code that is exported then takes the new folders along, and where it is
-        loaded they are looked into before anything of it is imported.
-Never   takes a folder out: others may have modules from there.
+The node gives its workers the sys.path that the program had at that time, but a notebook often
+extends it later. Exported code therefore carries the new entries, and loading it adds them before
+anything is imported. Entries are never removed, because other code may depend on them.
 """
 
 from __future__ import annotations
@@ -16,23 +15,23 @@ _known: tuple[str, ...] | None = None
 
 
 def begin() -> None:
-    """Note where this process imports from: others are told of it in another way."""
+    """Record the initial sys.path, which workers get from the node."""
     global _known
     _known = tuple(sys.path)
 
 
 def with_new(code: Any) -> Any:
-    """Return what to pickle in place of code: itself, where no folder is new."""
+    """Wrap code with the new entries of sys.path, or return it unchanged if there are none."""
     if _known is None or _known == tuple(sys.path):
         return code
     new = [os.path.abspath(entry) for entry in sys.path if entry not in _known]
-    # Whoever puts a folder first wants its modules instead of others of the same name.
+    # Entries that the program has prepended must shadow other modules in the worker too.
     at = next((at for at, entry in enumerate(sys.path) if entry in _known), 0)
     return _Placed(new[:at], new[at:], code) if new else code
 
 
 class _Placed:
-    """Code, and before it in the pickle what makes it importable."""
+    """Pickles as the new sys.path entries, followed by the code that needs them."""
 
     def __init__(self, first: list[str], last: list[str], code: Any) -> None:
         self._parts = _Folders(first, last), code
@@ -49,10 +48,10 @@ class _Folders:
         return _look_in, self._parts
 
 
-def _code_of(_looked: None, code: Any) -> Any:
+def _code_of(_extended: None, code: Any) -> Any:
     return code
 
 
 def _look_in(first: list[str], last: list[str]) -> None:
-    sys.path[:0] = [folder for folder in first if folder not in sys.path]
-    sys.path += [folder for folder in last if folder not in sys.path]
+    sys.path[:0] = [entry for entry in first if entry not in sys.path]
+    sys.path += [entry for entry in last if entry not in sys.path]

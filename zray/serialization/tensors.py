@@ -2,7 +2,7 @@
 
 torch's own reduction copies the whole storage into the pickle. This one sends only the memory that
 the tensor spans, without a copy, and the receiver gets the same dtype, shape and strides. As with
-torch's own, gradients stay behind and two views of one storage arrive as separate tensors.
+torch's own, gradients are not sent and two views of one storage arrive as separate tensors.
 """
 
 from __future__ import annotations

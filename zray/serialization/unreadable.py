@@ -1,7 +1,7 @@
-"""Which member of a pickled value can't be rebuilt here.
+"""Finds the members of a pickled value that cannot be unpickled in this process.
 
-What    Reads the pickle again, past what fails, and looks where that would have been.
-Never   runs on a path that succeeds: it is slow, and runs what rebuilds the value once more.
+It unpickles the value again, with a placeholder for each failure, and then searches for the
+placeholders. That is slow and reruns the value's own code, so it happens only after a failure.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ _LOOKED_AT_MAX = 100_000
 _NAMED_MAX = 3
 
 
-def unreadable(data: bytes | memoryview, error: Exception, what: str = "value") -> ZrayError:
-    """Return the error to raise for one of unpickling; zray's own is that itself.
+def unreadable(data: bytes | memoryview, error: Exception, root: str = "value") -> ZrayError:
+    """Return the error to raise for a failed unpickling. A ZrayError is returned unchanged.
 
     Args:
-        data: what was unpickled.
-        error: what that raised.
-        what: how the paths of members begin; "args" for arguments as calls carry them.
+        data: the pickle.
+        error: the exception that unpickling raised.
+        root: the first part of member paths; "args" for the arguments of a call.
     """
     if isinstance(error, ZrayError):
         return error
-    named = _paths(data, what) if data[0] == _PICKLE_TAG else ""
-    subject = "an argument" if what == "args" else f"a {what}"
+    named = _paths(data, root) if data[0] == _PICKLE_TAG else ""
+    subject = "an argument" if root == "args" else f"a {root}"
     return SerializationError(
         f"{subject} could not be rebuilt in this process: {type(error).__name__}: {error}"
         f"{named and f'; at fault: {named}'}. "
@@ -40,20 +40,19 @@ def unreadable(data: bytes | memoryview, error: Exception, what: str = "value") 
 
 
 class _Broken:
-    """Stands where something could not be made; takes whatever is done to it."""
+    """A placeholder for an object that could not be rebuilt. It absorbs pickle's operations."""
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
 
     def __call__(self, *_args: Any, **_kwargs: Any) -> _Broken:
-        """Be what a class would make."""
         return self
 
     def __setitem__(self, _key: Any, _value: Any) -> None:
-        """Forget an item."""
+        pass
 
     def append(self, _value: Any) -> None:
-        """Forget an item."""
+        pass
 
     extend = append
 
@@ -62,7 +61,7 @@ _unpickler: Any = pickle._Unpickler
 
 
 class _Lenient(_unpickler):  # type: ignore[misc]
-    """Unpickles with a _Broken in the place of what can't be had."""
+    """An unpickler that substitutes a _Broken for each object that it cannot rebuild."""
 
     dispatch: ClassVar[dict[int, Callable[[Any], None]]] = dict(_unpickler.dispatch)
 
@@ -74,7 +73,7 @@ class _Lenient(_unpickler):  # type: ignore[misc]
 
 
 def _guarded(code: bytes, count: int) -> None:
-    """Have an operation that takes `count` items from the stack leave a _Broken where it fails."""
+    """Make an opcode that pops `count` items push a _Broken if it fails."""
     operate = _unpickler.dispatch[code[0]]
 
     def guarded(unpickler: Any) -> None:
@@ -105,22 +104,22 @@ def _name(subject: Any) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"
 
 
-def _paths(data: bytes | memoryview, what: str) -> str:
-    """Return the paths of the first few broken members, "" where none can be told."""
+def _paths(data: bytes | memoryview, root: str) -> str:
+    """Return the paths of the first few broken members, or "" if none can be found."""
     try:
         value = _Lenient(io.BytesIO(data)).load()
     except Exception:
-        return ""  # Garbled, then: there are no members.
-    roots = [(what, value)]
-    if what == "args" and type(value) is list:  # With keywords, calls carry [args, kwargs].
+        return ""  # The pickle itself is corrupt.
+    roots = [(root, value)]
+    if root == "args" and type(value) is list:  # A call with keywords carries [args, kwargs].
         roots = [("args", value[0]), ("kwargs", value[1])]
-    found: list[str] = []
+    broken: list[str] = []
     seen: set[int] = set()
-    while roots and len(found) < _NAMED_MAX and len(seen) < _LOOKED_AT_MAX:
+    while roots and len(broken) < _NAMED_MAX and len(seen) < _LOOKED_AT_MAX:
         path, member = roots.pop(0)
         if isinstance(member, _Broken):
-            found.append(f"{path} ({member.reason})")
+            broken.append(f"{path} ({member.reason})")
         elif id(member) not in seen:
             seen.add(id(member))
             roots += [(path + suffix, each) for suffix, each in members(member)]
-    return "; ".join(found)
+    return "; ".join(broken)

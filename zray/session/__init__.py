@@ -1,14 +1,20 @@
-"""The client session: what a driver or worker has asked for and what it knows.
+"""The state of a client (a driver or a worker): its references, tasks and actor calls.
 
-What    Pure machines that share one Outbox and one table of outcomes:
-        outbox.py (what is to be sent), reference_counter.py (who in this process refers to what),
-        task_submitter.py (submitted, sent again), dependency_resolver.py (what waits for its
-        arguments), batches.py (in which tasks travel), worker_leases.py (workers that are called
-        directly), ready_tasks.py (those whose arguments have come),
-        actor_submitter.py (calls in order, incarnations), routes.py (what is known of one actor),
-        wait_set.py (what somebody waits for of many),
-        generators.py (generators), session.py (the door: one rule per message),
-        unhandled_errors.py (errors that somebody waits for, or nobody),
-        debug_state.py (what waits for what, for people).
-Never   opens a socket, reads a clock, starts a thread, pickles.
+These state machines share one outbox and one table of outcomes. They open no sockets, read no
+clocks, start no threads and never pickle; zray/client is their I/O layer.
+
+    session.py              the entry point, with one handler for each message
+    outbox.py               the messages and RPCs that are waiting to be sent
+    reference_counter.py    reference counting within the process
+    task_submitter.py       batching, routing and retries of tasks
+    batches.py              task classes and batches of tasks
+    dependency_resolver.py  calls that wait for their reference arguments
+    ready_tasks.py          batching of tasks whose dependencies have resolved
+    worker_leases.py        leased workers, which receive tasks directly
+    actor_submitter.py      ordered delivery of actor calls across restarts
+    routes.py               the location and the pending calls of one actor
+    generators.py           the consumer's side of generator tasks, with backpressure
+    wait_set.py             a set of objects that a caller waits for
+    unhandled_errors.py     errors that the program has not retrieved
+    debug_state.py          pending tasks and calls, described for the state API
 """

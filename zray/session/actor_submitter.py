@@ -1,12 +1,14 @@
-"""Calls to actors: in order, to wherever the actor lives now.
+"""Delivers actor calls in order, to the worker of the actor's current incarnation.
 
-What    A route per actor: calls wait until the node has said where it lives, then go straight
-        to its worker, numbered by the caller so that the worker can drop a duplicate. A call
-        whose arguments are not ready holds back the later ones of its line: those of this caller
-        and one concurrency group. Actors whose calls have no order have no lines. When a life of
-        the actor is over, its node says which calls had begun in it: the others go to the next
-        life. Where only the way to it was lost, calls without an outcome go there once more.
-Never   decides whether an actor restarts: the node does.
+Each actor has a route. Calls wait there until the node reports the actor's location, and then go
+straight to its worker. The caller numbers them, so that the worker can drop duplicates.
+
+A call with unresolved arguments blocks the later calls of the same caller and concurrency group,
+which wait in a queue. Calls to async or threaded actors have no order and block nothing.
+
+The node decides whether an actor restarts, and reports which calls had started in the dead
+incarnation. Those use up a retry; the others simply go to the next incarnation. If only the
+connection was lost, all calls without an outcome are sent again.
 """
 
 from collections import deque
@@ -38,14 +40,13 @@ from .reference_counter import Key, References
 from .routes import CALLS_TOGETHER, CALLS_TOGETHER_FAR, DEAD, ActorCall, ActorRoute
 
 _ALL = slice(None)
-_ARGUMENTS = 4  # Of a CALL row: actor, number, method, returns, arguments.
+_ARGUMENTS = 4  # A row of CALL is [actor, number, method, returns, arguments].
 _WITH_OBJECTS = bytes([outcome.RECORD])
 NOTHING_LOST = -1
-"""In place of the last call that had begun: the next life knows what came of each."""
+"""Replaces the last started call for a journaled actor, which recovers every call's outcome."""
 _CALL_NUMBER = 1
-"""The position of the number in a row of CALL: [actor, number, method, returns, arguments]."""
 _ROW_FIELDS = 5
-"""Of a call as it leaves. A late one has another: the lowest number that may still come."""
+"""The length of a row. A late call adds a field: the lowest number that may still arrive."""
 
 
 class ActorCalls:
@@ -58,21 +59,21 @@ class ActorCalls:
         self.dirty: dict[ActorId, ActorRoute] = {}
         self.by_number: dict[int, ActorRoute] = {}
         self.cancelled: dict[int, bytes] = {}
-        """Of calls that their workers were asked to end: what they come to if the worker dies."""
+        """The errors of calls that are being cancelled at a worker, used if that worker dies."""
         self.behind: set[ProcessId] = set()
-        """Processes elsewhere that do not keep up: calls to them wait here until they do."""
+        """Remote processes that apply backpressure. Calls to them wait here."""
         self.placeless: dict[ActorId, ActorRoute] = {}
-        """Routes whose calls nothing but an ACTOR_STATE can move: somebody must read the inbox."""
+        """Routes whose calls wait for an ACTOR_STATE, so some thread must read the transport."""
 
     def route(self, actor: ActorId, pending_calls_max: int = -1) -> ActorRoute:
-        """Return the route of an actor, making it at first sight."""
+        """Return the route of an actor, creating it on first use."""
         route = self.routes.get(actor)
         if route is None:
             route = self.routes[actor] = ActorRoute(actor, pending_calls_max)
         return route
 
     def call(self, route: ActorRoute, call: ActorCall) -> None:
-        """Add a call; one without arguments yet (None) holds back those behind it."""
+        """Add a call. If its arguments are None, it blocks the later calls of its queue."""
         number, arguments = call.number, call.arguments
         route.pending[number] = call
         self.by_number[number] = route
@@ -87,11 +88,11 @@ class ActorCalls:
             self.dirty[route.actor] = route
 
     def _line_up(self, route: ActorRoute, call: ActorCall) -> None:
-        """Some calls wait: this one does if it is of their line, or not ready itself."""
+        """Queue a call if it is unresolved or follows a blocked call; otherwise send it."""
         name = _line_of(route, call)
-        line = route.unready.get(name)
-        if line is not None:
-            line.append(call)
+        queue = route.unready.get(name)
+        if queue is not None:
+            queue.append(call)
         elif call.arguments is None:
             route.unready[name] = deque((call,))
         else:
@@ -99,20 +100,20 @@ class ActorCalls:
             self._ready(route, call)
 
     def arguments_ready(self, route: ActorRoute, number: int, arguments: bytes) -> None:
-        """The arguments of a held call are complete."""
+        """Give a waiting call its resolved arguments."""
         call = route.pending.get(number)
         if call is None:
             return
         if call.arguments is None:
             call.arguments = arguments
             route.pending_bytes += len(arguments)
-        self._let_go(route, _line_of(route, call))  # Also where whoever has set them was cut off.
+        self._let_go(route, _line_of(route, call))  # Even if an interrupted attempt had set them.
 
-    def argument_failed(self, route: ActorRoute, number: int, found: bytes) -> None:
-        """An argument of a held call is an error: so is the call."""
+    def argument_failed(self, route: ActorRoute, number: int, error: bytes) -> None:
+        """Fail a waiting call with the error of one of its arguments."""
         call = route.pending.get(number)
         if call is not None:
-            self._fail(route, number, found)
+            self._fail(route, number, error)
             self._let_go(route, _line_of(route, call))
         else:
             self._let_all_go(route)
@@ -122,13 +123,13 @@ class ActorCalls:
             self._let_go(route, name)
 
     def _let_go(self, route: ActorRoute, name: str | int) -> None:
-        """Send the calls of a line that nothing holds back any more; pass over the failed ones."""
-        line = route.unready.get(name)
-        if line is None:
+        """Send the calls of a queue that are no longer blocked, and skip those that have failed."""
+        queue = route.unready.get(name)
+        if queue is None:
             return
         pending = route.pending
-        while line:
-            ready = line[0]
+        while queue:
+            ready = queue[0]
             number = ready.number
             if number in pending:
                 if ready.arguments is None:
@@ -139,18 +140,18 @@ class ActorCalls:
                     else:
                         route.overtaker = number
                     self._ready(route, ready)
-            line.popleft()
+            queue.popleft()
         route.unready.pop(name, None)
 
     @staticmethod
     def _is_outgoing(route: ActorRoute, number: int) -> bool:
-        """Whether it is the last that is to be sent: whoever let it go was cut off."""
+        """Return whether this is the last outgoing call, as it is after an interrupted attempt."""
         return bool(route.outgoing) and route.outgoing[-1][_CALL_NUMBER] == number
 
     def disown(self, route: ActorRoute, number: int) -> None:
-        """Whoever makes this call was cut off, and has no reference: forget what is half done."""
+        """Undo a submission that was interrupted before the caller got its reference."""
         if self._is_outgoing(route, number):
-            self.references.garbage.append(number)  # It runs, and what comes of it is let go.
+            self.references.garbage.append(number)  # The call runs, and its result is dropped.
         else:
             self.by_number.pop(number, None)
             route.pending.pop(number, None)
@@ -158,32 +159,32 @@ class ActorCalls:
 
     @staticmethod
     def held_behind(route: ActorRoute, call: ActorCall) -> ActorCall | None:
-        """Return the call whose arguments this one waits for, itself perhaps; None: it has left."""
-        line = route.unready.get(_line_of(route, call)) if route.unready else None
-        return line[0] if line is not None and call in line else None
+        """Return the unresolved call that blocks this one (possibly itself), or None."""
+        queue = route.unready.get(_line_of(route, call)) if route.unready else None
+        return queue[0] if queue is not None and call in queue else None
 
-    def cancel_sent(self, number: int, found: bytes) -> None:
-        """Its worker is asked to end a call: no later life of the actor shall run it."""
+    def cancel_sent(self, number: int, error: bytes) -> None:
+        """Record that a sent call is being cancelled, so that no later incarnation runs it."""
         by_number = self.by_number
-        if len(self.cancelled) > 2 * len(by_number):  # Most are over. Seldom: it looks at each.
-            self.cancelled = {each: it for each, it in self.cancelled.items() if each in by_number}
-        self.cancelled[number] = found
+        if len(self.cancelled) > 2 * len(by_number):  # Amortized: most of them have finished.
+            self.cancelled = {n: e for n, e in self.cancelled.items() if n in by_number}
+        self.cancelled[number] = error
 
-    def cancel_unsent(self, number: int, found: bytes) -> bool:
-        """End a call that has not left this process; False: there is no such call."""
+    def cancel_unsent(self, number: int, error: bytes) -> bool:
+        """Fail a call that has not been sent yet; return False if there is no such call."""
         route = self.by_number.get(number)
         if route is None:
             return False
         call = route.pending[number]
         if self.held_behind(route, call) is not None:
-            self.argument_failed(route, number, found)
+            self.argument_failed(route, number, error)
             return True
-        left = [row for row in route.outgoing if row[_CALL_NUMBER] != number]
-        if len(left) == len(route.outgoing):
+        remaining = [row for row in route.outgoing if row[_CALL_NUMBER] != number]
+        if len(remaining) == len(route.outgoing):
             return False
-        route.outgoing = left
+        route.outgoing = remaining
         self._look_for_place(route)
-        self._fail(route, number, found)
+        self._fail(route, number, error)
         return True
 
     def _ready(self, route: ActorRoute, call: ActorCall) -> None:
@@ -200,10 +201,10 @@ class ActorCalls:
             self.placeless[route.actor] = route
 
     def _look_for_place(self, route: ActorRoute) -> None:
-        """Its process or its outgoing calls have changed: note whether these wait for a place."""
+        """Update `unlocated` after a route's process or outgoing calls have changed."""
         if route.process is None and route.outgoing:
             self.placeless[route.actor] = route
-        elif self.placeless.get(route.actor) is route:  # Not that of a later handle.
+        elif self.placeless.get(route.actor) is route:  # A later handle may have a new route.
             del self.placeless[route.actor]
 
     def flush(self) -> None:
@@ -213,7 +214,7 @@ class ActorCalls:
             for actor, route in list(dirty.items()):
                 if route.process in self.behind:
                     del dirty[actor]
-        if len(dirty) == 1:  # One actor called in a loop: no grouping to do.
+        if len(dirty) == 1:  # Fast path: one actor is called in a loop.
             ((actor, route),) = dirty.items()
             calls = route.outgoing
             if route.process is not None and calls:
@@ -222,7 +223,7 @@ class ActorCalls:
                 if is_short and (len(calls) > 1 or calls[0][_ARGUMENTS][:1] != _WITH_OBJECTS):
                     fields = (PROTOCOL_VERSION, messages.CALL, 0, calls, route.incarnation)
                     row = (route.process, packb(fields), ())
-                    # Outbox.message() and at_once() spelled out: this is in the way of each call.
+                    # Outbox.message() and atomically() are inlined, because every call passes here.
                     steps = (self.outbox.messages.append, calls.__delitem__)
                     run_all(map(called, steps, (row, _ALL)))
                 else:
@@ -246,20 +247,20 @@ class ActorCalls:
         routes: list[ActorRoute],
         calls: list[Sequence[Any]],
     ) -> None:
-        """Send the calls of these routes in messages of a bounded size, and forget them there."""
+        """Move the calls of these routes into the outbox, in messages of bounded size."""
         sent = [route.outgoing.clear for route in routes]
         keys = self._to_transfer(worker, routes[0], calls[0][_ARGUMENTS]) if len(calls) == 1 else []
         if keys:
-            held, told = self.references.transfer(worker, keys)
-            fields, holds = (calls, incarnation), (packb(held),)
-            then = [*told, *sent]
-            self.outbox.message(worker, messages.CALL, *fields, payloads=holds, then=then)
+            transferred, notify_node = self.references.transfer(worker, keys)
+            fields, payloads = (calls, incarnation), (packb(transferred),)
+            then = [*notify_node, *sent]
+            self.outbox.message(worker, messages.CALL, *fields, payloads=payloads, then=then)
             return
         nbytes = sum(route.pending_bytes for route in routes)
         if nbytes <= CALLS_BYTES_MAX and len(calls) <= CALLS_MAX:
             self.outbox.message(worker, messages.CALL, calls, incarnation, then=sent)
             return
-        # Where this is cut off some leave again: their worker knows them by their numbers.
+        # An interrupt here sends some calls twice. The worker drops duplicates by number.
         message: list[Sequence[Any]] = []
         nbytes = 0
         for call in calls:
@@ -273,42 +274,43 @@ class ActorCalls:
         at_once(*sent)
 
     def _to_transfer(self, worker: ProcessId, route: ActorRoute, arguments: bytes) -> list[Key]:
-        """Return the large arguments of a call that leaves alone, for which we take the holds.
+        """Return the large arguments of a single call, whose references the caller transfers.
 
-        Its worker would ask the node for them, and wait. Of calls that follow each other it asks
-        for all at once, and it keeps what the call before has had too.
+        The worker would otherwise request them from the node and wait. A batch of calls needs no
+        transfer, because the worker requests all its arguments at once. Nor do the arguments of the
+        previous call, which the worker still pins.
         """
         if (
             arguments[:1] != _WITH_OBJECTS
             or not route.has_order
             or node_of(worker) != self.references.node
-            or is_guest(worker)  # A program that serves objects takes none.
+            or is_guest(worker)  # An embedding program accepts no transfers.
         ):
             return []
         stored = stored_inputs(arguments).items()
-        large = [identity for identity, found in stored if found[0] == outcome.STORED]
+        large = [object_id for object_id, result in stored if result[0] == outcome.STORED]
         before, route.transferred = route.transferred, large
-        return [self.references.key_of(identity) for identity in large if identity not in before]
+        return [self.references.key_of(object_id) for object_id in large if object_id not in before]
 
     def replied(self, numbers: list[int], outcomes: list[bytes], special: bool) -> None:
-        """REPLIES: outcomes by object number."""
+        """Handle REPLIES, which lists outcomes by object number."""
         references, by_number, results = self.references, self.by_number, self.references.results
         plain = not (special or references.dropped or references.publish or references.doubtful)
-        for number, found in zip(numbers, outcomes, strict=True):
+        for number, result in zip(numbers, outcomes, strict=True):
             task = number & TASK_NUMBER_MAX
             route = by_number.get(task)
             if route is None:
-                references.arrived_again(number, found)  # It has failed already: that stands.
+                references.arrived_again(number, result)  # The call has already failed.
                 continue
             call = route.pending[task]
             if call.returns > 1 and number != return_number(call.number, call.arrived):
-                references.arrived_again(number, found)  # A first execution delivered it.
+                references.arrived_again(number, result)  # An earlier execution delivered it.
                 continue
-            # First the outcome, then what waits for it: whoever is cut off comes here again.
+            # Store the outcome before forgetting the call, so that an interrupt can repeat this.
             if plain:
-                results[number] = found
+                results[number] = result
             else:
-                references.arrived(number, found)
+                references.arrived(number, result)
             if call.returns > 1:
                 call.arrived += 1
                 if call.arrived < call.returns:
@@ -323,7 +325,7 @@ class ActorCalls:
             references.news.extend(numbers)
 
     def _not_again(self, route: ActorRoute, number: int) -> None:
-        """The reply to a call that was to be sent again has come after all."""
+        """Withdraw a call that was to be resent, because its reply has arrived after all."""
         route.outgoing = [row for row in route.outgoing if row[_CALL_NUMBER] != number]
         self._look_for_place(route)
 
@@ -335,29 +337,26 @@ class ActorCalls:
         endpoint: str | None,
         incarnation: int,
         cause: bytes,
-        begun: int | None = None,
+        last_started: int | None = None,
     ) -> None:
-        """ACTOR_STATE: where the actor lives, or that it does not.
+        """Handle ACTOR_STATE, which reports an actor's location, restart or death.
 
         Args:
-            actor: whose state it is.
-            state: one of those above.
-            process: its worker, where it has one.
-            endpoint: of that worker.
-            incarnation: the number of its life.
-            cause: what its calls end with that are lost.
-            begun: the highest number of a call of ours that had begun in the life before; None:
-                nobody knows.
+            state: PENDING, ALIVE, RESTARTING or DEAD.
+            process: the actor's worker, if it has one.
+            cause: the error outcome for calls that are lost.
+            last_started: the highest number among this caller's calls that had started in the
+                previous incarnation, or None if that is unknown.
         """
         route = self.routes.get(actor)
         if route is None or incarnation < route.incarnation or route.state == DEAD:
             return
         if -1 < route.incarnation < incarnation and state != DEAD:
-            is_known = begun == NOTHING_LOST or incarnation == route.incarnation + 1
-            self._life_over(route, cause, begun if is_known else None)
+            is_known = last_started == NOTHING_LOST or incarnation == route.incarnation + 1
+            self._life_over(route, cause, last_started if is_known else None)
         if state == DEAD:
-            route.cause = cause  # First, so that whoever is cut off can go on: see mend().
-        is_same_life = route.incarnation == incarnation
+            route.cause = cause  # First, because repair_after_interrupt() needs it.
+        is_same_incarnation = route.incarnation == incarnation
         route.incarnation = incarnation
         route.state = state
         if state == DEAD:
@@ -368,18 +367,18 @@ class ActorCalls:
             return
         if process is not None and endpoint is not None and process != route.process:
             self.outbox.connect(process, endpoint)
-            if is_same_life:  # There was no way to its node; who knows what has arrived?
+            if is_same_incarnation:  # Its node was unreachable, so calls may have been lost.
                 self._send_again(route, self._sent(route))
             route.process = process
-            is_near = process[:NODE_PREFIX_BYTES] == self.references.node[:NODE_PREFIX_BYTES]
-            route.together = route.together_min = CALLS_TOGETHER if is_near else CALLS_TOGETHER_FAR
+            is_local = process[:NODE_PREFIX_BYTES] == self.references.node[:NODE_PREFIX_BYTES]
+            route.together = route.together_min = CALLS_TOGETHER if is_local else CALLS_TOGETHER_FAR
             self._look_for_place(route)
             if route.outgoing:
                 self.dirty[actor] = route
 
-    def is_behind(self, process: ProcessId, is_behind: bool) -> None:
-        """KEEPS_UP: a worker or program elsewhere does not keep up, or does again."""
-        if is_behind:
+    def is_behind(self, process: ProcessId, is_congested: bool) -> None:
+        """Handle FLOW_CONTROL: a remote process starts or stops applying backpressure."""
+        if is_congested:
             self.behind.add(process)
             return
         self.behind.discard(process)
@@ -388,7 +387,7 @@ class ActorCalls:
                 self.dirty[route.actor] = route
 
     def life_ended(self, actor: ActorId, incarnation: int) -> None:
-        """An actor's lives up to this one are over: calls wait until its node names the next."""
+        """Hold an actor's calls until the node announces an incarnation later than this one."""
         route = self.routes.get(actor)
         if route is not None:
             route.over = max(route.over, incarnation)
@@ -396,7 +395,7 @@ class ActorCalls:
                 self._leave(route)
 
     def process_died(self, process: ProcessId) -> None:
-        """The worker is gone: what it was sent waits until the node says what became of it."""
+        """Detach the routes of a dead worker. Their calls wait for the node's next ACTOR_STATE."""
         for route in self.routes.values():
             if route.process == process:
                 self._leave(route)
@@ -405,33 +404,33 @@ class ActorCalls:
         process = route.process
         if process is not None:
             route.process = None
-            if process in self.behind:  # Its node may be out of reach, and can't say more of it.
+            if process in self.behind:  # Its node may be unreachable and never lift this.
                 self.is_behind(process, False)
             self._look_for_place(route)
 
-    def _life_over(self, route: ActorRoute, cause: bytes, begun: int | None) -> None:
-        """Calls sent to that life go to the next one: what had begun in it only if it may."""
+    def _life_over(self, route: ActorRoute, cause: bytes, last_started: int | None) -> None:
+        """Resend the calls of a dead incarnation. Those that had started need a retry left."""
         self._leave(route)
-        again = []
+        resend = []
         for call in self._sent(route):
             if call.number in self.cancelled:
                 self._fail(route, call.number, self.cancelled[call.number])
                 continue
-            if begun is None or call.number <= begun:
+            if last_started is None or call.number <= last_started:
                 if call.retries_left == 0:
                     self._fail(route, call.number, cause)
                     self.references.actor_died(route.actor, cause, told=True)
                     continue
                 call.retries_left -= 1 if call.retries_left > 0 else 0
-            again.append(call)
-        self._send_again(route, again)
+            resend.append(call)
+        self._send_again(route, resend)
         self._look_for_place(route)
 
     @staticmethod
     def _sent(route: ActorRoute) -> list[ActorCall]:
-        """Return the calls that have left and have no outcome."""
+        """Return the calls that were sent and have no outcome."""
         unsent = {row[_CALL_NUMBER] for row in route.outgoing}
-        unsent.update(call.number for line in route.unready.values() for call in line)
+        unsent.update(call.number for queue in route.unready.values() for call in queue)
         return [
             call
             for number, call in route.pending.items()
@@ -440,14 +439,14 @@ class ActorCalls:
 
     @staticmethod
     def _send_again(route: ActorRoute, calls: list[ActorCall]) -> None:
-        """Calls that had left go before all others; who has them already knows their numbers."""
-        again: list[Sequence[Any]] = [
+        """Resend calls ahead of all others. The worker drops duplicates by their numbers."""
+        rows: list[Sequence[Any]] = [
             [route.actor, call.number, call.method, call.returns, call.arguments]
             + ([_oldest(route)] if call.is_late else [])
             for call in calls
         ]
-        route.outgoing = again + route.outgoing
-        route.resent = route.resent or bool(again)
+        route.outgoing = rows + route.outgoing
+        route.resent = route.resent or bool(rows)
 
     def _died(self, route: ActorRoute, cause: bytes) -> None:
         route.process, route.cause, route.outgoing = None, cause, []
@@ -455,7 +454,7 @@ class ActorCalls:
         route.unready.clear()
         for number in list(route.pending):
             self._fail(route, number, cause)
-        # Who has a handle has the route: whoever gets one later asks the node again.
+        # Existing handles keep the route. A handle that is created later asks the node again.
         if self.routes.get(route.actor) is route:
             del self.routes[route.actor]
 
@@ -468,7 +467,7 @@ class ActorCalls:
         self.by_number.pop(number, None)
 
     def mend(self) -> None:
-        """Complete what an exception has left half done: all but the calls follows from these."""
+        """Rebuild all derived state from the pending calls after an asynchronous exception."""
         routes = {id(route): route for route in (*self.routes.values(), *self.by_number.values())}
         self.placeless.clear()
         for route in routes.values():
@@ -482,14 +481,15 @@ class ActorCalls:
             elif route.process is not None and route.outgoing:
                 self.dirty[route.actor] = route
             self._look_for_place(route)
-        over = [number for number, route in self.by_number.items() if number not in route.pending]
-        for number in over:
+        finished = [
+            number for number, route in self.by_number.items() if number not in route.pending
+        ]
+        for number in finished:
             del self.by_number[number]
 
-    # -- for people and tests ------------------------------------------------------------------
+    # -- Diagnostics -----------------------------------------------------------------------------
 
     def statistics(self) -> dict[str, int]:
-        """Return counts for status and tests."""
         return {
             "routes": len(self.routes),
             "outstanding_calls": len(self.by_number),
@@ -497,44 +497,46 @@ class ActorCalls:
         }
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
-        placeless = set()
+        """Raise AssertionError if an invariant is broken."""
+        unlocated = set()
         routes = {id(route): route for route in (*self.routes.values(), *self.by_number.values())}
         for route in routes.values():
             actor = route.actor
             numbers = [row[_CALL_NUMBER] for row in route.outgoing]
-            unmarked = [row[_CALL_NUMBER] for row in route.outgoing if len(row) == _ROW_FIELDS]
-            assert unmarked == sorted(unmarked), "calls would leave in another order than made"
-            assert set(numbers) <= route.pending.keys(), "a call that is over would be sent"
+            in_order = [row[_CALL_NUMBER] for row in route.outgoing if len(row) == _ROW_FIELDS]
+            assert in_order == sorted(in_order), "outgoing calls are out of order"
+            assert set(numbers) <= route.pending.keys(), "a finished call is still outgoing"
             assert list(route.pending) == sorted(route.pending)
-            unready = {call.number for line in route.unready.values() for call in line}
-            for name, line in route.unready.items():
-                first = line[0]
-                assert first.arguments is None, "a ready call is held back"
-                assert first.number in route.pending, "calls wait behind one that is over"
-                line_up = [call.number for call in line]
-                assert line_up == sorted(line_up)
+            unready = {call.number for queue in route.unready.values() for call in queue}
+            for name, queue in route.unready.items():
+                first = queue[0]
+                assert first.arguments is None, "a resolved call heads a wait queue"
+                assert first.number in route.pending, "a finished call heads a wait queue"
+                queued = [call.number for call in queue]
+                assert queued == sorted(queued)
                 calls = [route.pending[number] for number in numbers]
                 outgoing = [call.number for call in calls if _line_of(route, call) == name]
-                assert not outgoing or outgoing[-1] < line_up[0], "a held call overtaken"
+                assert not outgoing or outgoing[-1] < queued[0], "a blocked call was overtaken"
             if route.state == DEAD:
-                assert route.pending.keys() <= unready, f"{actor.hex()} is dead, calls wait"
+                assert route.pending.keys() <= unready, (
+                    f"{actor.hex()} is dead but has pending calls"
+                )
             elif route.process is None:
-                placeless |= {actor} if numbers else set()
+                unlocated |= {actor} if numbers else set()
             else:
-                assert route.incarnation > route.over, "calls go to a life that is over"
+                assert route.incarnation > route.over, "a route leads to a dead incarnation"
                 waits = actor in self.dirty or route.process in self.behind
-                assert not numbers or waits, "nothing would send these calls"
+                assert not numbers or waits, "a route with outgoing calls is not dirty"
             for number in route.pending:
                 assert self.by_number[number] is route
             arguments = [call.arguments or b"" for call in route.pending.values()]
             assert route.pending_bytes == sum(map(len, arguments))
-        assert placeless == self.placeless.keys(), "calls wait for a place, and nobody looks"
+        assert unlocated == self.placeless.keys(), "the set of unlocated routes is out of date"
         assert len(self.by_number) == sum(len(route.pending) for route in routes.values())
 
 
 def _line_of(route: ActorRoute, call: ActorCall) -> str | int:
-    """Return what names the calls that run in the order sent with this one."""
+    """Return the key of a call's wait queue. Calls with the same key must run in order."""
     method = call.method
     if not route.has_order:
         return call.number

@@ -1,8 +1,4 @@
-"""Functions with their options, and the batches that their tasks are submitted in.
-
-What    TaskClass gathers the calls of its open batch; TaskBatch knows what has come of its tasks.
-Never   sends anything: Tasks does.
-"""
+"""Task classes, and the batches in which their tasks are submitted."""
 
 from __future__ import annotations
 
@@ -23,15 +19,15 @@ from zray.protocol.specs import TaskSpec
 MODE_CALLS = 0
 MODE_MAP = 1
 _SURELY_LONG_US = 20_000
-"""For less a worker may have had to wait for its CPU: that says little of the next task."""
+"""A shorter duration may only show that the worker waited for a CPU, so its weight is capped."""
 _QUICK_US = 2 * WORKER_BACKLOG_US / BATCH_TASKS_MAX
-"""The largest batch of such tasks leaves the node in a range or two."""
+"""A full batch of tasks this short is still only one or two ranges for the scheduler."""
 
 Shape = tuple[tuple[str, int | str], ...]
 
 
 class TaskClass:
-    """A function with its options: what batches name by a number."""
+    """A function with its options, and its open batch. Messages name it by its number."""
 
     __slots__ = (
         "each_us",
@@ -64,19 +60,19 @@ class TaskClass:
         self.returns = spec.returns
         self.max_retries = spec.max_retries
         self.may_lease = not (spec.max_calls or spec.speculate)
-        """Where the node counts calls (max_calls), or looks for stragglers, each goes there."""
+        """With max_calls or speculate the node must see every task, so no lease is used."""
         self.may_pipeline = False
-        """Whether its tasks may queue at a leased worker: see took()."""
+        """Whether its tasks may queue at a leased worker; set by record_duration()."""
         self.each_us: float = TASK_ESTIMATE_US
-        """What its last tasks have taken, of those whose workers have said so."""
+        """The moving average of the task durations that workers have reported."""
         self.together = BATCH_TASKS
-        """So many tasks fill a batch."""
+        """The number of tasks that fill a batch."""
         self.open_calls: list[bytes] = []
         self.open_first = 0
         self.open_bytes = 0
         self.open_keep: list[object] = []
         self.open_inputs: Sequence[ObjectId] = ()
-        """Of the open batch: see TaskBatch.inputs."""
+        """The TaskBatch.inputs of the open batch."""
         self.keep: object = None
 
     def name_in(self, arguments: bytes) -> str:
@@ -84,11 +80,11 @@ class TaskClass:
         return (self.spec.has_task_names and task_name([arguments], 0)) or self.spec.name
 
     def took(self, mean_us: float, count: int) -> None:
-        """So many of its tasks have ended, each after so long."""
+        """Update the estimate with `count` finished tasks of this mean duration."""
         if mean_us < _SURELY_LONG_US:
             mean_us = min(mean_us, 3 * self.each_us + WORTH_A_WORKER_US)
         self.each_us += (mean_us - self.each_us) * count / (count + 2)
-        # If a worker dies, nobody knows which of its queued tasks had begun, so all are retried.
+        # If a worker dies, it is unknown which of its queued tasks had started, so all are retried.
         self.may_pipeline = (
             self.each_us <= LEASED_TASK_US and self.max_retries != 0 and self.returns == 1
         )
@@ -122,30 +118,29 @@ class TaskBatch:
         count: int,
         mode: int,
         payload: bytes,
-        keep: list[object],
+        keepalive: list[object],
     ) -> None:
         self.task_class = task_class
         self.first = first
         self.count = count
         self.mode = mode
         self.payload = payload
-        self.keep = keep
+        self.keep = keepalive
         self.done = bytearray(count)
         self.target: ProcessId | None = None
         self.sent = False
-        """Whether it lies in the outbox, or has left it."""
+        """Whether the batch has been put into the outbox."""
         self.inputs: Sequence[ObjectId] = ()
-        """Large arguments, where one of them at least is not in this node's memory."""
+        """The stored arguments, if at least one of them is not in this node's memory."""
         self.resent: dict[int, int] = {}
-        """How often an item was submitted again, where it was."""
+        """The number of resubmissions of each item that has had any."""
         self.values: list[tuple[int, int, bytes]] | None = None
-        """Of a map, (low, count, pickled list) as they arrived. None for other batches."""
+        """For a map, the (low, count, pickled list) results in order of arrival; otherwise None."""
         self.watched: set[int] = set()
-        """Map only: items that somebody looked at, so they are objects of their own."""
+        """The items of a map that the program has accessed, which are now separate objects."""
         self.abandoned = False
 
     def name_of(self, number: int) -> str:
-        """Return the name of one of its tasks."""
         spec = self.task_class.spec
         calls = calls_in(self.payload) if spec.has_task_names else ()
         return task_name(calls, number - self.first) or spec.name

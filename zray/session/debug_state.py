@@ -1,8 +1,7 @@
-"""What a session knows of its objects, tasks and calls, for people who ask what waits.
+"""Describes a session's objects, tasks and calls for the state API.
 
-What    about() says of one object what it waits for and who has it; held() lists what waits for its
-        arguments. All as plain types, with ids as the 16 bytes they are anywhere.
-Never   changes anything. Needs the session's lock.
+The results contain only plain types, with ids as 16 bytes. These functions change nothing, and need
+the session's lock.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ T = TypeVar("T")
 Row = dict[str, Any]
 
 AWAITED_MAX = 16
-"""Of what one call waits for, so many are named."""
+"""The most dependencies that are listed for one call."""
 
 _READY = {
     outcome.STORED: "in shared memory",
@@ -37,29 +36,36 @@ _READY = {
 
 
 def ids_of(session: Session, keys: Iterable[Key]) -> list[bytes]:
-    """Return the ids of some keys, the first of them."""
+    """Return the ids of the first AWAITED_MAX keys."""
     return [session.references.id_of(key) for key in islice(keys, AWAITED_MAX)]
 
 
-def about(session: Session, identity: bytes) -> dict[str, Any]:
-    """Return what is known here of an object, or of the task or call that makes it.
+def about(session: Session, object_id: bytes) -> dict[str, Any]:
+    """Describe an object, or the task or call that produces it.
 
-    ``state`` says which of these it is: READY, HELD (waits for ``waits_for``), GATHERING, LEASE
-    (waits for a worker of its own), AT_WORKER, SUBMITTED (the node has it), BEHIND (an earlier
-    call of this process to the actor waits for its arguments), WAITS_FOR_ACTOR, SENT, AWAITED
-    (another process or the node knows), UNKNOWN.
+    The "state" field is one of:
+
+    - READY: the outcome has arrived.
+    - HELD: the call waits for the arguments in "waits_for".
+    - GATHERING: the task is in an open batch.
+    - LEASE: the task waits for a worker lease.
+    - AT_WORKER, SUBMITTED: the task was sent to a leased worker, or to the node.
+    - BEHIND: an earlier call to the same actor waits for its arguments.
+    - WAITS_FOR_ACTOR, SENT: the actor has no worker yet, or the call was sent to it.
+    - AWAITED: only the node or another process knows the state.
+    - UNKNOWN: this process has no reference to the object.
     """
-    key = session.references.key_of(identity)
-    found = session.results.get(key)
-    if found is not None:
-        return {"state": "READY", "how": _READY.get(found[0], "a value")}
+    key = session.references.key_of(object_id)
+    result = session.results.get(key)
+    if result is not None:
+        return {"state": "READY", "how": _READY.get(result[0], "a value")}
     if not isinstance(key, int):
         is_here = session.references.is_shared(key)
         return {"state": "AWAITED" if is_here else "UNKNOWN"}
     number = task_number_of(key)
-    held = _held_of(session, number)
-    if held is not None:
-        return {**_held(session, held), "state": "HELD"}
+    waiting = _held_of(session, number)
+    if waiting is not None:
+        return {**_held(session, waiting), "state": "HELD"}
     batch = session.tasks.batch_of(number)
     if batch is not None:
         return _submitted(session, batch, number)
@@ -80,41 +86,41 @@ def _held_of(session: Session, number: int) -> Waiting | None:
 
 
 def _submitted(session: Session, batch: TaskBatch, number: int) -> dict[str, Any]:
-    known = {"name": batch.name_of(number)}
+    row = {"name": batch.name_of(number)}
     if batch.target is not None:
-        return {**known, "state": "AT_WORKER", "worker": batch.target}
+        return {**row, "state": "AT_WORKER", "worker": batch.target}
     if batch.first in session.tasks.leases.waiting:
-        return {**known, "state": "LEASE"}
-    return {**known, "state": "SUBMITTED", "first": batch.first}
+        return {**row, "state": "LEASE"}
+    return {**row, "state": "SUBMITTED", "first": batch.first}
 
 
 def _called(session: Session, route: ActorRoute, call: ActorCall) -> dict[str, Any]:
-    known: dict[str, Any] = {"name": _label(route, call.method), "actor": route.actor}
+    row: dict[str, Any] = {"name": _label(route, call.method), "actor": route.actor}
     first = session.actors.held_behind(route, call)
     if first is not None:
         return {
-            **known,
+            **row,
             "state": "BEHIND",
             "waits_for": [object_id(session.process, first.number)],
         }
     if route.process is None:
-        return {**known, "state": "WAITS_FOR_ACTOR"}
+        return {**row, "state": "WAITS_FOR_ACTOR"}
     ahead = sum(number < call.number for number in route.pending)
-    return {**known, "state": "SENT", "worker": route.process, "ahead": ahead}
+    return {**row, "state": "SENT", "worker": route.process, "ahead": ahead}
 
 
-def _held(session: Session, held: Waiting) -> dict[str, Any]:
-    _first, _count, name, actor = held.origin
+def _held(session: Session, waiting: Waiting) -> dict[str, Any]:
+    _first, _count, name, actor = waiting.origin
     return {
         "name": _label(session.actors.routes.get(actor), name),
         "actor": actor,
-        "since_s": session.resolver.clock() - held.since,
-        "waits_for": ids_of(session, held.ref_args),
+        "since_s": session.resolver.clock() - waiting.since,
+        "waits_for": ids_of(session, waiting.ref_args),
     }
 
 
 def _label(route: ActorRoute | None, method: str | bytes) -> str:
-    """Return Class.method, as the worker calls it that runs it; of a task its function."""
+    """Return Class.method for an actor call, as its worker does, or a task's function name."""
     name = name_of(method)
     return name if route is None or not route.class_name else f"{route.class_name}.{name}"
 
@@ -126,13 +132,13 @@ def folded(
     kind_of: Callable[[T], Hashable],
     count_of: Callable[[T], int] = lambda _item: 1,
 ) -> list[Row]:
-    """Return rows whose "count" fields add up to all tasks, although few of them are listed.
+    """Return a few rows whose "count" fields add up to the number of all tasks.
 
     Args:
         items: tasks, calls or batches, oldest first.
-        listed: so many get a row each. The others get one row per kind: that of the oldest.
-        row_of: makes the row of an item.
-        kind_of: is the same for items that may share a row.
+        listed: the number of items that get their own rows. The others share one row for each kind,
+            which describes the oldest of them.
+        kind_of: returns equal values for items that may share a row.
         count_of: returns the number of tasks in an item.
     """
     rest = iter(items)
@@ -147,7 +153,7 @@ def folded(
 
 
 def held(session: Session, listed: int) -> list[Row]:
-    """Return folded() rows of what waits for arguments in this process: tasks, calls, actors."""
+    """Return folded rows for the tasks, calls and actors that wait for their arguments."""
     # The waiting items of one map share their origin.
     calls = {call.origin: call for call in session.resolver.calls() if call.ref_args}
     rows = folded(
@@ -160,18 +166,18 @@ def held(session: Session, listed: int) -> list[Row]:
         attrgetter("name", "actor"),
         attrgetter("tasks"),
     )
-    behind = (
+    blocked = (
         (route, call)
         for route in session.actors.routes.values()
-        for line in route.unready.values()
-        for call in line
+        for queue in route.unready.values()
+        for call in queue
         if call.arguments is not None and call.number in route.pending
     )
-    return rows + _folded_calls(session, behind, listed)
+    return rows + _folded_calls(session, blocked, listed)
 
 
 def unsent(session: Session, listed: int) -> list[Row]:
-    """Return folded() rows of the calls whose actor has no worker, or is too far behind."""
+    """Return folded rows for the calls whose actor has no worker or applies backpressure."""
     actors = session.actors
     calls = (
         (route, route.pending[number])

@@ -40,7 +40,7 @@ _TRACKED_MAX = 256
 _SOFT_REFS_MAX = 16
 """A task with more nested references may want the first value before the last one exists."""
 _SOFT_TICKS = 4
-"""After the oldest task has waited for so many ticks, all stop waiting for soft dependencies."""
+"""After the oldest task has waited this many ticks, all stop waiting for soft dependencies."""
 _SOFT_PAUSE_MAX = 4096
 
 
@@ -57,12 +57,11 @@ class WaitingCall:
     """A call with unresolved references.
 
     Args:
-        record: receives an entry for each position as its reference is resolved.
+        record: the argument record, which gets an entry as each reference is resolved.
         ref_args: the unresolved references; the call removes them one by one.
-        origin: for the state API.
-        complete: is called with the finished record.
-        fail: is called with the outcome of an argument that is an error. If it is None, the error
-            becomes an entry and the worker raises it.
+        complete: the callback for the finished record.
+        fail: the callback for an argument that is an error. If it is None, the error becomes an
+            entry and the worker raises it.
     """
 
     __slots__ = ("complete", "fail", "origin", "record", "ref_args", "since")
@@ -84,7 +83,7 @@ class WaitingCall:
 
 
 class WaitingTask:
-    """The same for a task. Thousands may wait at a time, so it has methods and no closures."""
+    """A task with unresolved references. Thousands may wait, so it uses methods, not closures."""
 
     __slots__ = ("depth", "keep", "number", "record", "ref_args", "resolver", "since", "task_class")
 
@@ -94,13 +93,13 @@ class WaitingTask:
         task_class: TaskClass,
         record: ArgumentRecord,
         ref_args: RefArgs,
-        keep: object,
+        keepalive: object,
     ) -> None:
         self.resolver = resolver
         self.task_class = task_class
         self.record = record
         self.ref_args = ref_args
-        self.keep = keep
+        self.keep = keepalive
         self.since = 0.0
         self.depth = 0
         """The length of the longest chain of waiting tasks that this one depends on."""
@@ -111,7 +110,6 @@ class WaitingTask:
 
     @property
     def origin(self) -> Origin:
-        """Identify the task for the state API."""
         return Origin(self.number, 1, self.record.name or self.task_class.spec.name)
 
     def complete(self, arguments: bytes) -> None:
@@ -158,12 +156,12 @@ class DependencyResolver:
         self._copies: dict[Key, tuple[set[bytes], int]] = {}
         """For each mid-sized value: the actors that got it, and the bytes of repeated copies."""
         self.soft: dict[int, WaitingTask] = {}
-        """Tasks with soft dependencies, oldest first. While there are any, tick() must be run."""
+        """Tasks with soft dependencies, oldest first. While there are any, tick() must run."""
         self._oldest = (0, 0)
         """The number of the oldest of them, and the ticks that it has waited."""
         self._late: set[Key] = set()
         self._pause = self._next_pause = 0
-        """Exponential backoff: so many tasks ignore their soft dependencies after a timeout."""
+        """Exponential backoff: the number of tasks that skip soft dependencies after a timeout."""
 
     # -- adding calls ----------------------------------------------------------------------------
 
@@ -188,7 +186,7 @@ class DependencyResolver:
                 self._resolve(call, key)
                 continue
             self.waiting.setdefault(key, []).append(call)
-            if type(key) is not int or key in references.adopted:  # Own outcomes arrive unasked.
+            if type(key) is not int or key in references.adopted:  # Own outcomes need no request.
                 references.locate(key, Purpose.PLACE)
 
     def submit_task(
@@ -196,15 +194,15 @@ class DependencyResolver:
         task_class: TaskClass,
         record: ArgumentRecord,
         ref_args: RefArgs,
-        keep: object,
+        keepalive: object,
     ) -> int:
         """Submit a task now or after its dependencies; return its number."""
         soft = self._soft_dependencies(record) if record.nested and not ref_args else None
         if not soft and self.resolve_now(record, ref_args):
             return self.submitter.submit(
-                task_class, record.pack(), keep or None, remote_inputs(record)
+                task_class, record.pack(), keepalive or None, remote_inputs(record)
             )
-        task = WaitingTask(self, task_class, record, soft or ref_args, keep)
+        task = WaitingTask(self, task_class, record, soft or ref_args, keepalive)
         if soft:
             self.soft[task.number] = task  # First, or an interrupted task could miss its timeout.
         self.tasks[task.number] = task
@@ -254,17 +252,17 @@ class DependencyResolver:
                 del waiting[key]
 
     def _resolve(self, call: Waiting, key: Key) -> None:
-        positions, found = call.ref_args.get(key), self._results[key]
+        positions, result = call.ref_args.get(key), self._results[key]
         if positions is None:
             return  # Another argument has failed, or a soft dependency has timed out.
         if not positions:
-            if found[0] in outcome.VALUES:
-                call.record.nested[self.references.id_of(key)] = found
+            if result[0] in outcome.VALUES:
+                call.record.nested[self.references.id_of(key)] = result
         else:
-            if found[0] == outcome.ERROR:
+            if result[0] == outcome.ERROR:
                 self.references.unheard.dismiss(key)  # The dependent call reports the error.
                 if call.fail is not None:
-                    call.fail(found)
+                    call.fail(result)
                     call.ref_args.clear()
                     return
             entry = self._entry(key, call.origin.actor if type(call) is WaitingCall else b"")
@@ -275,14 +273,14 @@ class DependencyResolver:
         del call.ref_args[key]
 
     def _entry(self, key: Key, actor: bytes) -> Entry:
-        references, found = self.references, self._results[key]
-        if len(found) >= COPIED_VALUE_BYTES_MIN and self._is_copied_often(key, len(found), actor):
+        references, result = self.references, self._results[key]
+        if len(result) >= COPIED_VALUE_BYTES_MIN and self._is_copied_often(key, len(result), actor):
             # A value that the node has cannot move any more, but workers can fetch it once.
             at_node = not actor and references.is_at_node(key)
-            found = outcome.AT_NODE if at_node else references.stored(key)
-        if found[0] == outcome.STORED or found[0] == outcome.ELSEWHERE:
+            result = outcome.AT_NODE if at_node else references.stored(key)
+        if result[0] == outcome.STORED or result[0] == outcome.ELSEWHERE:
             references.share(key)
-        return references.id_of(key), found
+        return references.id_of(key), result
 
     def _is_copied_often(self, key: Key, nbytes: int, actor: bytes) -> bool:
         """Count a copy. The first for each actor is free: reading from the store costs more."""
@@ -337,8 +335,8 @@ class DependencyResolver:
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is broken."""
-        news = set(self.references.news)
+        arrivals = set(self.references.news)
         for key, calls in self.waiting.items():
             assert calls, f"no call waits for {key!r}"
-            assert key in news or key not in self._results, f"{key!r} was not resolved"
+            assert key in arrivals or key not in self._results, f"{key!r} was not resolved"
             assert all(key in call.ref_args or not call.ref_args for call in calls)

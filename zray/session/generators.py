@@ -1,9 +1,8 @@
-"""Generators: items of a running task, as references, with back-pressure.
+"""The consumer's side of generator tasks, with backpressure.
 
-What    Item i of generator task n is object (i + 1) << 40 | n. The worker sends items as it
-        yields them and stops ahead of the consumer by the backlog; CONSUMED lets it run on.
-        The task's own outcome (object n) is the number of items, or its error.
-Never   waits.
+Item i of generator task n is object (i + 1) << 40 | n. The worker sends each item as it is yielded,
+and pauses when its backlog of unconsumed items is full; CONSUMED lets it continue. The task's own
+outcome (object n) is the number of items, or an error.
 """
 
 from zray.protocol import messages
@@ -14,7 +13,7 @@ from .reference_counter import References
 
 
 class Stream:
-    """One generator task as its consumer sees it."""
+    """The consumer's position in one generator task."""
 
     __slots__ = ("arrived", "consumed", "number", "owed", "worker")
 
@@ -35,47 +34,46 @@ class Streams:
         self.open: dict[int, Stream] = {}
 
     def start(self, number: int) -> Stream:
-        """Follow the items of generator task ``number``."""
         stream = self.open[number] = Stream(number)
         return stream
 
-    def yielded(self, worker: ProcessId, number: int, index: int, found: bytes) -> None:
-        """YIELDED: item ``index``. A second execution's repeats are acknowledged, not kept."""
+    def yielded(self, worker: ProcessId, number: int, index: int, result: bytes) -> None:
+        """Handle YIELDED. Items that a retry repeats are acknowledged and discarded."""
         stream = self.open.get(number)
         if stream is None:
-            self.references.arrived_again(return_number(number, index + 1), found)
+            self.references.arrived_again(return_number(number, index + 1), result)
             self.outbox.message(worker, messages.CONSUMED, number, -1)
             return
         stream.worker = worker
         if index < stream.arrived:
-            self.references.arrived_again(return_number(number, index + 1), found)
+            self.references.arrived_again(return_number(number, index + 1), result)
             self.outbox.message(worker, messages.CONSUMED, number, max(stream.consumed, index + 1))
             return
-        self.references.arrived(return_number(number, index + 1), found)
+        self.references.arrived(return_number(number, index + 1), result)
         stream.arrived = index + 1
 
     def consume(self, stream: Stream) -> int:
-        """Take the next item: returns its object number; the worker may run on."""
+        """Take the next item and return its object number."""
         stream.consumed += 1
         stream.owed += 1
-        # Who has caught up waits next: the worker may be waiting for this very word.
+        # A consumer that has caught up will block next, and the worker may be waiting for this.
         if stream.owed >= 8 or stream.consumed >= stream.arrived:
             self.acknowledge(stream)
         return return_number(stream.number, stream.consumed)
 
     def acknowledge(self, stream: Stream) -> None:
-        """Tell the worker how far the consumer has come."""
+        """Report the consumer's position to the worker."""
         if stream.worker is not None and stream.owed:
             self.outbox.message(stream.worker, messages.CONSUMED, stream.number, stream.consumed)
             stream.owed = 0
 
     def close(self, stream: Stream) -> None:
-        """The consumer has gone: the generator may stop, its items go."""
+        """Tell the generator to stop, and drop its unconsumed items."""
         if self.open.pop(stream.number, None) is None:
             return
         for index in range(stream.consumed, stream.arrived):
             self.references.garbage.append(return_number(stream.number, index + 1))
-        doubtful = self.references.doubtful
-        self.references.over([n for n in doubtful if task_number_of(n) == stream.number != n])
+        orphaned = self.references.doubtful
+        self.references.over([n for n in orphaned if task_number_of(n) == stream.number != n])
         if stream.worker is not None:
             self.outbox.message(stream.worker, messages.CONSUMED, stream.number, -1)

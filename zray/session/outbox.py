@@ -1,9 +1,7 @@
-"""What a session wants sent, in order.
+"""The queues of RPCs and messages that a session wants to send.
 
-What    calls go to the node's unix stream, messages to mailboxes. A shell sends all calls
-        before any message: the node handles them in that order, so whatever a message
-        refers to is known when the message is handled.
-Never   sends.
+The I/O layer sends all RPCs before any message, and the node handles them in that order. So the
+node already knows every object and function that a message refers to.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,13 +19,13 @@ MailboxMessage = tuple[bytes, bytes, tuple[bytes, ...]]
 def packed(
     peer: bytes, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()
 ) -> MailboxMessage:
-    """Return a message to a process's mailbox as it lies in an outbox."""
-    # frames.pack() spelled out: this is the one message in every call's way.
+    """Return a message in the form in which the outbox stores it."""
+    # frames.pack() is inlined because every call passes through here.
     return peer, packb((PROTOCOL_VERSION, kind, len(payloads), *fields)), payloads
 
 
 class Outbox:
-    """Two lists. ``calls`` holds packed messages, ``messages`` (peer, header, payloads)."""
+    """Packed RPCs to the node, (peer, header, payloads) messages, and connection changes."""
 
     __slots__ = ("calls", "connections", "messages")
 
@@ -37,12 +35,10 @@ class Outbox:
         self.connections: list[tuple[bytes, str | None]] = []
 
     def call(self, kind: int, *fields: Any, then: Sequence[Callable[[], object]] = ()) -> None:
-        """Queue a one-way call to the node.
+        """Queue a one-way RPC to the node.
 
         Args:
-            kind: of the message.
-            fields: its fields.
-            then: functions of C that note what was said, in the step that says it.
+            then: C functions that update the caller's state, atomically with the queueing.
         """
         packed = frames.pack(kind, *fields)
         if then:
@@ -58,7 +54,7 @@ class Outbox:
         payloads: tuple[bytes, ...] = (),
         then: Sequence[Callable[[], object]] = (),
     ) -> None:
-        """Queue a message to a process's mailbox, and note it as call() does."""
+        """Queue a message to a process; `then` works as in call()."""
         row = packed(peer, kind, *fields, payloads=payloads)
         if then:
             at_once(partial(self.messages.append, row), *then)
@@ -66,11 +62,11 @@ class Outbox:
             self.messages.append(row)
 
     def connect(self, peer: bytes, endpoint: str) -> None:
-        """Ask for a way to a peer before the messages that use it."""
+        """Request a connection to a peer, which opens before the queued messages are sent."""
         self.connections.append((peer, endpoint))
 
     def disconnect(self, peer: bytes) -> None:
-        """Ask to drop the way to a dead peer."""
+        """Request that the connection to a dead peer be closed."""
         self.connections.append((peer, None))
 
     def __bool__(self) -> bool:

@@ -1,10 +1,34 @@
-"""Who in this process refers to what, and what the node must know of it.
+"""Reference counting within one process, and the part of it that the node must know.
 
-What    A key is an int for an object of this process, the 16-byte id for one of another. An
-        object is private until its reference escapes (is pickled); then the node's directory
-        is its home and counts this process's units. Refs and arrays that view the segment
-        count alike: the last one to go gives all units back in one RELEASE.
-Never   takes a lock in drop(): the collector calls it in the middle of anything.
+An object must live while any process can use it, yet most objects never leave the process that
+created them and should cost no messages. Counting therefore has two levels. This module counts the
+local references: ObjectRefs and arrays that view shared memory. The node's object directory counts
+*units* for each process, and frees an object when no process and no other object holds it.
+
+A *key* is an int (the object number) for an object of this process, and the 16-byte id otherwise.
+
+- Private. A new object is known only here. Its first reference is implicit and `extra` counts the
+  others, so putting, getting and dropping it needs no message.
+- Shared. When a reference is first pickled, share() registers the object with the node. If the
+  outcome is still pending, it is published when it arrives. A process that unpickles a reference
+  takes a unit with ADD_REF, unless it holds one already.
+- Registered. A worker stores a large result at the node on its caller's behalf, so the node counts
+  the caller as a holder without any message from it.
+- Released. A dropped reference only appends its key to `garbage`, because the garbage collector may
+  run in the middle of any code and must not take a lock. collect() later subtracts the counts.
+  After the last local reference, it returns all units in one REMOVE_REF.
+
+Invariants:
+
+- The node learns of an object before any other process does: SHARE is an RPC, and RPCs are sent
+  before messages. References therefore need no acknowledgements.
+- The location of an object is cached only while the node counts this process as a holder. LOCATE
+  carries a ticket, so a reply from before a release is never accepted.
+- An asynchronous exception may interrupt any method. Each step is either atomic or idempotent.
+
+If this process dies, the node drops its units. If a worker dies between storing a result and
+reporting it, the node holds a result that this process has never seen. Such orphaned results, and
+the duplicates that retries produce, are released through `unwanted`.
 """
 
 from collections import deque
@@ -34,15 +58,15 @@ Key = int | bytes
 
 
 _REGISTERED = (outcome.STORED, outcome.HOLDING, outcome.ELSEWHERE)
-"""Outcomes of what the node keeps for its owner."""
+"""The tags of results that the node holds on their owner's behalf."""
 _ABSENT = outcome.ELSEWHERE_OUTCOME
 _tag_of = itemgetter(0)
 _FEW, _TOGETHER = 16, 256
-"""So many references that were dropped are worth a look at them together, and at most so many."""
+"""The least and the most dropped references that are collected in bulk."""
 
 
 class References:
-    """References of one process. All methods but drop() need the session's lock."""
+    """The reference counts of one process. All methods need the session's lock."""
 
     def __init__(
         self, process: ProcessId, node: ProcessId, results: dict[Key, bytes], outbox: Outbox
@@ -53,94 +77,92 @@ class References:
         self.outbox = outbox
         self.garbage: deque[Key] = deque()
         self.extra: dict[Key, int] = {}
-        """Local references beyond the first."""
+        """The number of local references beyond the first."""
         self.units: dict[Key, int] = {}
-        """Units that the node counts for this process; absent: private."""
+        """The units that the node counts for this process. A private object has no entry."""
         self.registered: set[Key] = set()
-        """Results that the node holds for this process, as objects or for what they contain."""
+        """Results that the node holds for this process: stored ones, or ones that contain refs."""
         self.doubtful: set[int] = set()
-        """What dead workers have made for tasks that are not over: their outcome may be another."""
+        """Results that a dead worker stored for pending tasks. A retry may supersede them."""
         self.voided: list[ObjectId] = []
-        """Results to be given up that are not kept here: of failed tasks, of second executions."""
+        """Results to release that this process never kept: those of failed or repeated tasks."""
         self.released: dict[ObjectId, int] = {}
-        """Units that the next RELEASE gives back."""
+        """The units that the next REMOVE_REF returns."""
         self.contained: dict[Key, list[object]] = {}
-        """References that a value put by this process holds."""
+        """The references nested in each value that this process has put."""
         self.views: dict[Key, int] = {}
         """Open views of each object. The counts change only under the session's lock."""
         self._closed_views: deque[Key] = deque()
         """Views that any thread has closed, and that collect() has yet to subtract."""
         self.dropped: set[Key] = set()
         self.publish: set[int] = set()
-        """Shared while pending: their outcome goes to the directory when it arrives."""
+        """Objects that were shared while pending. The node gets their outcomes on arrival."""
         self.located: dict[Key, int] = {}
-        """What the node was asked for and has not answered, with the most urgent purpose."""
+        """Objects with an unanswered LOCATE, each with its most urgent purpose."""
         self._tickets: dict[Key, int] = {}
-        """For each of those, the ticket of the first LOCATE that is still unanswered."""
+        """The ticket of the first unanswered LOCATE for each of those objects."""
         self._last_ticket = 0
         self.adopted: set[Key] = set()
-        """Own numbers that came home from elsewhere: only the node knows their value."""
+        """Own objects whose reference came back after a release. Only the node has their value."""
         self.news: list[Key] = []
-        """Whose outcome has come since the session last served those who wait for one."""
+        """Keys whose outcomes have arrived since the session last notified its waiters."""
         self.unheard = Unheard()
         self.made_again: dict[ObjectId, int] = {}
-        """Objects that a dead process was to make, and this one makes: our numbers for them."""
+        """The local numbers of a dead process's objects that this process creates again."""
         self.restored = 0
-        """References that have arrived pickled."""
+        """The number of references that were unpickled here."""
         self.actors: set[Key] = set()
-        """Actors made here, as long as they are referred to and no call has told of their end."""
+        """Referenced actors that were created here, and whose death no call has reported."""
         self.waiting: tuple[Sized, ...] = ()
-        """Set by the session: those who wait. Where nobody does, no news are kept."""
+        """The session's tables of waiters. While all are empty, arrivals are not recorded."""
         self.free_private: Callable[[int], None] = lambda _number: None
-        """Set by the store client: give the extent of a private object back."""
+        """Set by the store client. Frees the extent of a private object."""
         self.register_private: Callable[[int, list[ObjectId]], None] = lambda _number, _held: None
-        """Set by the store client: hand the extent of a private object to the node, in one step
-        with noting it here as registered."""
+        """Set by the store client. Hands the extent of a private object to the node and adds the
+        object to `registered`, in one atomic step."""
         self.store_private: Callable[[int], None] = lambda _number: None
-        """Set by the store client: move a value that lies here into an extent, if one is idle."""
+        """Set by the store client. Moves an inline value into an extent, if one is idle."""
         self.trusts_node = False
-        """Set by the shell: whether tasks may depend on what this node alone has."""
+        """Set by the I/O layer: whether tasks may depend on values that only this node has."""
         self._made_twice = 0
-        """The last task of which the node may have had a result that is not the one here."""
+        """The last task for which the node may have had a different result than this process."""
 
     def id_of(self, key: Key) -> ObjectId:
-        """Return the 16-byte id of a key."""
         return object_id(self.process, key) if isinstance(key, int) else key
 
-    def key_of(self, identity: ObjectId) -> Key:
-        """Return the key of a 16-byte id."""
-        if self.made_again and identity in self.made_again:
-            return self.made_again[identity]
-        return number_of(identity) if owner_of(identity) == self.process else identity
+    def key_of(self, object_id: ObjectId) -> Key:
+        if self.made_again and object_id in self.made_again:
+            return self.made_again[object_id]
+        return number_of(object_id) if owner_of(object_id) == self.process else object_id
 
     # -- local counting ------------------------------------------------------------------
 
     def add(self, key: Key) -> None:
-        """Count one more local reference to an object that has one already."""
+        """Count another local reference to an object that already has one."""
         self.extra[key] = self.extra.get(key, 0) + 1
 
     @property
     def holds_at_node(self) -> bool:
-        """Whether the node keeps something for this process."""
+        """Whether the node holds any object for this process."""
         return bool(self.units or self.registered)
 
     def is_shared(self, key: Key) -> bool:
         """Return whether the node counts this process among the holders."""
         return key in self.units or key in self.registered
 
-    def fetched(self, key: Key, place: bytes) -> bytes:
-        """A HOLD was granted, for one more local reference; returns where the value lies."""
+    def fetched(self, key: Key, location: bytes) -> bytes:
+        """Count a reference that the node has granted, and return the object's outcome."""
         if self.is_shared(key):
             self.add(key)
         self.units[key] = self.units.get(key, 0) + 1
         known = self.results.get(key)
         if known is None or known[0] == outcome.ELSEWHERE:
-            self.results[key] = known = place
+            self.results[key] = known = location
             self.heard((key,))
         return known
 
     def created(self, number: int) -> None:
-        """CREATE_ACTOR counts as our first hold; no outcome of this number will come."""
+        """Count the reference that CREATE_ACTOR implies. An actor's number gets no outcome."""
         at_once(
             partial(self.units.__setitem__, number, 1),
             partial(self.adopted.add, number),
@@ -148,7 +170,7 @@ class References:
         )
 
     def actor_died(self, actor: ObjectId, cause: bytes, *, told: bool) -> None:
-        """An actor is dead; where it was made here, and no call fails for it, that is an error."""
+        """Record the death of an actor created here as an error, unless a call has reported it."""
         key = self.key_of(actor)
         if key in self.actors:
             self.actors.discard(key)
@@ -156,55 +178,55 @@ class References:
                 self.unheard.came(key, cause)
 
     def along(self, key: Key, nth: int) -> bytes | None:
-        """Return the value that is to travel with a reference; None: its reader asks the node.
+        """Return the value to send along with a reference, or None if the reader must fetch it.
 
         Args:
-            key: of its object.
-            nth: which of the references in one value it is.
+            nth: the position of the reference among those in the enclosing value.
         """
-        found = self.results.get(key)
-        if found is None or found[0] not in outcome.VALUES:
+        result = self.results.get(key)
+        if result is None or result[0] not in outcome.VALUES:
             return None
         is_first = nth <= ALONG_FIRST_REFS_MAX and not self.is_shared(key)
-        return found if is_first or len(found) <= ALONG_BYTES_MAX else None
+        return result if is_first or len(result) <= ALONG_BYTES_MAX else None
 
-    def came_along(self, key: Key, found: bytes) -> None:
-        """A reference that was just restored has brought its value."""
-        if isinstance(key, bytes) and key not in self.located:  # Else the node's answer is awaited.
-            self.results.setdefault(key, found)
+    def came_along(self, key: Key, result: bytes) -> None:
+        """Keep the value that was piggybacked on an unpickled reference."""
+        if isinstance(key, bytes) and key not in self.located:  # Otherwise the node will reply.
+            self.results.setdefault(key, result)
 
     def restore(self, key: Key) -> None:
-        """Count a reference that arrived pickled; the first one takes a hold at the node."""
+        """Count an unpickled reference. The first one takes a unit at the node."""
         self.restored += 1
         if key in self.units or key in self.registered:
             self.extra[key] = self.extra.get(key, 0) + 1
             return
         counted = [partial(self.units.__setitem__, key, 1)]
         if key in self.dropped:
-            # It came home before its outcome, which comes by itself.
+            # The reference came back before the outcome, which will arrive without a request.
             counted.append(partial(self.dropped.discard, key))
         elif isinstance(key, int):
             counted.append(partial(self.adopted.add, key))
         self.outbox.call(messages.HOLD, [self.id_of(key)], False, then=counted)
 
     def collect(self) -> None:
-        """Settle what was dropped since the last call.
+        """Subtract the references that were dropped since the last call.
 
-        A key stays in the garbage until it is settled: whoever is cut off begins with it again.
+        A key leaves `garbage` only after it has been handled, so an interrupted call can be
+        repeated.
         """
         garbage, extra, results, unheard = self.garbage, self.extra, self.results, self.unheard
         if self.released or self.voided:
-            self._release()  # What one that was cut off has left.
+            self._release()  # Left over from an interrupted call.
         if self._closed_views:
             self._subtract_closed_views()
-        apart = 0
+        singly = 0
         while garbage:
-            if apart:
-                apart -= 1
+            if singly:
+                singly -= 1
             elif len(garbage) > _FEW:
                 if self._collect_together():
                     continue
-                apart = _TOGETHER
+                singly = _TOGETHER
             key = garbage[0]
             count = extra.get(key)
             if count is not None:
@@ -215,10 +237,10 @@ class References:
                     else map(extra.__setitem__, first, (count - 1,))
                 )
                 continue
-            found = results.get(key)
+            result = results.get(key)
             if (
-                found is not None
-                and (found[0] == outcome.PICKLE or found[0] == outcome.BLOB)
+                result is not None
+                and (result[0] == outcome.PICKLE or result[0] == outcome.BLOB)
                 and not (unheard.keys or self.contained or key in self.units)
                 and key not in self.registered
             ):
@@ -227,16 +249,16 @@ class References:
             units = self.units.get(key, 0)
             if unheard.keys and key in unheard.keys:
                 is_shared = isinstance(key, int) and units > 0 and key not in self.adopted
-                unheard.dropped(key, is_here=found is not None, is_shared=is_shared)
+                unheard.dropped(key, is_here=result is not None, is_shared=is_shared)
             if isinstance(key, int):
-                if found is None and key not in self.adopted:
+                if result is None and key not in self.adopted:
                     self.dropped.add(key)
                     if units:
                         unheard.passed_on(key)
                 elif key in self.registered:
                     self.void(key)
                     self.registered.discard(key)
-                elif found is not None and found[0] == outcome.STORED and not units:
+                elif result is not None and result[0] == outcome.STORED and not units:
                     self.free_private(key)
             if self.contained:
                 self.contained.pop(key, None)
@@ -252,16 +274,16 @@ class References:
                 )
             else:
                 garbage.popleft()
-            if found is not None:
+            if result is not None:
                 results.pop(key, None)
         if self.released or self.voided:
             self._release()
 
     def _collect_together(self) -> bool:
-        """Settle the next of the garbage in one step; False: it takes a look at each of them.
+        """Collect the next keys in one step; return False if they must be handled one by one.
 
-        Mostly these are small values that nobody else has, and one by one they take a sixth of the
-        time of the tasks that made them.
+        Most dropped objects are small private values. Handling each separately would cost a sixth
+        of the time of the tasks that produced them.
         """
         garbage, results = self.garbage, self.results
         if self.unheard.keys or self.contained:
@@ -279,33 +301,35 @@ class References:
 
     def _release(self) -> None:
         releases, voided = list(self.released.items()), [*self.voided]
-        said = (self.released.clear, self.voided.clear)
-        self.outbox.call(messages.RELEASE, releases, voided, then=said)
+        clear = (self.released.clear, self.voided.clear)
+        self.outbox.call(messages.RELEASE, releases, voided, then=clear)
 
     def transfer(
         self, process: ProcessId, keys: Iterable[Key]
     ) -> tuple[list[list[bytes]], list[Callable[[], object]]]:
-        """Take holds for a process that is about to be sent the values of these objects.
+        """Take references to stored objects on behalf of a process that is about to receive them.
 
-        Returns [object id, outcome] of each that lies in shared memory: it need not ask for those.
-        And what is to happen in the step that sends them: the node is told so once.
+        Returns:
+            The [object id, outcome] of each object in shared memory, which saves the receiver a
+            request, and the steps to run atomically with the send, so that the node is notified
+            exactly once.
         """
-        held: dict[bytes, bytes] = {}
+        stored: dict[bytes, bytes] = {}
         for key in keys:
-            found = self.results.get(key)
-            if found is not None and found[0] == outcome.STORED:
+            result = self.results.get(key)
+            if result is not None and result[0] == outcome.STORED:
                 self.share(key)
-                held[self.id_of(key)] = found
-        if not held:
+                stored[self.id_of(key)] = result
+        if not stored:
             return [], []
-        told = frames.pack(messages.TRANSFER, process, list(held))
-        return [list(pair) for pair in held.items()], [partial(self.outbox.calls.append, told)]
+        rpc = frames.pack(messages.TRANSFER, process, list(stored))
+        return [list(pair) for pair in stored.items()], [partial(self.outbox.calls.append, rpc)]
 
-    def accept(self, held: list[list[bytes]]) -> list[Key]:
-        """Take over what transfer() says; each key returned is one local reference to drop."""
-        keys = [self.key_of(identity) for identity, _found in held]
-        for key, (_identity, found) in zip(keys, held, strict=True):
-            self.fetched(key, found)
+    def accept(self, transferred: list[list[bytes]]) -> list[Key]:
+        """Count the references that transfer() took for this process. The caller drops each key."""
+        keys = [self.key_of(object_id) for object_id, _result in transferred]
+        for key, (_object_id, result) in zip(keys, transferred, strict=True):
+            self.fetched(key, result)
         return keys
 
     # -- views ----------------------------------------------------------------------------
@@ -330,44 +354,44 @@ class References:
             step = views.__setitem__ if count > 1 else views.pop
             run_all(map(called, (step,), first, (count - 1,)))
 
-    def unpin(self, identities: list[ObjectId]) -> list[ObjectId]:
-        """Forget where these lie unless an array views them; returns the forgotten."""
+    def unpin(self, object_ids: list[ObjectId]) -> list[ObjectId]:
+        """Forget the locations of the objects that no array views, and return those objects."""
         forgotten = []
-        for identity in identities:
-            key = self.key_of(identity)
-            found = self.results.get(key)
-            if found is None or key in self.located or self.views.get(key):
-                continue  # In use, or news of its place are on their way and must stay true.
-            if found[0] == outcome.STORED:
+        for each in object_ids:
+            key = self.key_of(each)
+            result = self.results.get(key)
+            if result is None or key in self.located or self.views.get(key):
+                continue  # In use, or a location is in flight and must stay valid.
+            if result[0] == outcome.STORED:
                 self.results[key] = outcome.ELSEWHERE_OUTCOME
-            forgotten.append(identity)
+            forgotten.append(each)
         return forgotten
 
-    # -- what the node must know -----------------------------------------------------------
+    # -- Registration with the node --------------------------------------------------------------
 
     def share(self, key: Key) -> None:
-        """The reference escapes: make the directory the object's home (once)."""
+        """Register an object with the node, because a reference leaves the process. Idempotent."""
         if self.unheard.keys:
-            self.unheard.dismiss(key)  # Its new holder may ask.
+            self.unheard.dismiss(key)  # The new holder may retrieve the error.
         if key in self.units or not isinstance(key, int):
             return
-        found = self.results.get(key)
-        if found is not None and found[0] in (outcome.STORED, outcome.ELSEWHERE):
+        result = self.results.get(key)
+        if result is not None and result[0] in (outcome.STORED, outcome.ELSEWHERE):
             if key not in self.registered:
                 self.register_private(key, self._ids_in(key))
                 self.registered.add(key)
             return
         counted = partial(self.units.__setitem__, key, 1)
-        if found is None:
+        if result is None:
             awaited = (counted, partial(self.publish.add, key))
             self.outbox.call(messages.SHARE, self.id_of(key), None, [], True, then=awaited)
             return
-        self._publish(key, found, first=True, then=counted)
+        self._publish(key, result, first=True, then=counted)
 
     def stored(self, key: Key) -> bytes:
-        """Have a value lie in shared memory from now on, where that can be; returns its outcome.
+        """Move a value into shared memory if possible, and return its outcome.
 
-        It can't where the node knows of the object: others have been told what it is.
+        A value that the node knows cannot move, because other processes already have its outcome.
         """
         if (
             isinstance(key, int)
@@ -379,7 +403,7 @@ class References:
         return self.results[key]
 
     def is_at_node(self, key: Key) -> bool:
-        """Whether this node has the value that lies here, and tells it whoever takes a hold."""
+        """Return whether the local node has this inline value and serves it to new holders."""
         if (
             not self.trusts_node
             or key not in self.units
@@ -390,49 +414,46 @@ class References:
             return node_of(key) == self.node
         return key not in self.publish and task_number_of(key) > self._made_twice
 
-    def arrived(self, number: int, found: bytes) -> None:
-        """An outcome for one of this process's numbers is here: keep it, or let it go.
-
-        May be called again with the same: each step leaves what the next ones need.
-        """
-        tag = found[0]
+    def arrived(self, number: int, result: bytes) -> None:
+        """Record the outcome of one of this process's objects. Idempotent."""
+        tag = result[0]
         if tag == outcome.STORED or tag == outcome.ELSEWHERE:
             self.registered.add(number)
         elif tag == outcome.HOLDING:
             self.registered.add(number)
-            _contained, found = outcome.held(found)
+            _contained, result = outcome.held(result)
         elif tag == outcome.ERROR:
-            # An execution before this one may have died between making a result and saying so.
+            # An earlier attempt may have died between storing a result and reporting it.
             self.voided.append(self.id_of(number))
-            self.unheard.came(number, found)
+            self.unheard.came(number, result)
         if number in self.doubtful:
             if tag not in _REGISTERED:
                 self.void(number)
             self.doubtful.discard(number)
-        self.results[number] = found
+        self.results[number] = result
         self.heard((number,))
         if number in self.publish:
             if tag != outcome.STORED and tag != outcome.ELSEWHERE:
-                said = partial(self.publish.discard, number)
-                self._publish(number, found, first=False, then=said)
+                published = partial(self.publish.discard, number)
+                self._publish(number, result, first=False, then=published)
             else:
                 self.publish.discard(number)
         if number in self.dropped:
             at_once(partial(self.garbage.append, number), partial(self.dropped.discard, number))
 
     def heard(self, keys: Iterable[Key]) -> None:
-        """Outcomes of these are here: whoever waits looks at them alone, not at all it awaits."""
+        """Record new outcomes, so that waiters check only these keys and not all of theirs."""
         if any(self.waiting):
             self.news.extend(keys)
 
-    def arrived_again(self, number: int, found: bytes) -> None:
-        """An outcome of a second execution: give it up unless the first is still here."""
-        if found[0] in _REGISTERED and number not in self.registered:
+    def arrived_again(self, number: int, result: bytes) -> None:
+        """Release the outcome of a repeated execution, unless the first result is still held."""
+        if result[0] in _REGISTERED and number not in self.registered:
             self._made_twice = max(self._made_twice, task_number_of(number))
             self.voided.append(self.id_of(number))
 
     def left_behind(self, number: int, *, is_awaited: bool) -> None:
-        """A dead worker has made this for us, and no word of it is here: give it up, or wait."""
+        """Release a result that a dead worker never reported, or wait for the task's retry."""
         self._made_twice = max(self._made_twice, task_number_of(number))
         if is_awaited:
             self.doubtful.add(number)
@@ -440,44 +461,44 @@ class References:
             self.void(number)
 
     def over(self, numbers: Iterable[int]) -> None:
-        """No more word of these will come, or none that names what the node keeps."""
+        """Release the orphaned results among these, which no later outcome will claim."""
         for number in self.doubtful.intersection(numbers):
             self.void(number)
             self.doubtful.discard(number)
 
     def void(self, number: int) -> None:
-        """A task or call has failed: it may have died between making its result and saying so."""
+        """Release any result that a failed task or call stored before it could report it."""
         self.voided.append(self.id_of(number))
 
     def _ids_in(self, key: int) -> list[ObjectId]:
         return [getattr(ref, "id", b"") for ref in self.contained.get(key, ())]
 
-    def _publish(self, key: int, found: bytes, *, first: bool, then: Callable[[], object]) -> None:
-        fields = (self.id_of(key), found, self._ids_in(key), first)
+    def _publish(self, key: int, result: bytes, *, first: bool, then: Callable[[], object]) -> None:
+        fields = (self.id_of(key), result, self._ids_in(key), first)
         self.outbox.call(messages.SHARE, *fields, then=(then,))
 
     def locate(self, key: Key, purpose: int = Purpose.GET) -> bool:
-        """Ask the node for a value only it knows; False where the value will come by itself."""
+        """Ask the node for a value; return False if the value will arrive without a request."""
         if isinstance(key, int) and key not in self.adopted:
-            found = self.results.get(key)
-            if found is None or found[0] != outcome.ELSEWHERE:
+            result = self.results.get(key)
+            if result is None or result[0] != outcome.ELSEWHERE:
                 return False
-        asked = self.located.get(key)
-        if asked is None or purpose < asked:
+        pending_purpose = self.located.get(key)
+        if pending_purpose is None or purpose < pending_purpose:
             self._last_ticket = ticket = self._last_ticket + 1
-            if asked is None:
+            if pending_purpose is None:
                 self._tickets[key] = ticket
-            asks = (partial(self.located.__setitem__, key, purpose),)
-            self.outbox.call(messages.LOCATE, [self.id_of(key)], int(purpose), ticket, then=asks)
+            record = (partial(self.located.__setitem__, key, purpose),)
+            self.outbox.call(messages.LOCATE, [self.id_of(key)], int(purpose), ticket, then=record)
         return True
 
-    def found(self, identity: ObjectId, outcome_bytes: bytes, ticket: int) -> None:
-        """LOCATED: take the node's answer, unless it is older than the question.
+    def found(self, object_id: ObjectId, outcome_bytes: bytes, ticket: int) -> None:
+        """Handle LOCATED, unless the reply is older than the current request.
 
-        An answer may be in flight while this process releases or unpins the object and then asks
-        for it again. The extent that such an answer names may hold another object by now.
+        A reply may be in flight while this process releases or unpins the object and then asks for
+        it again. The extent that such a reply names may hold another object by now.
         """
-        key = self.key_of(identity)
+        key = self.key_of(object_id)
         if key not in self.located or ticket < self._tickets[key]:
             return
         if self.is_shared(key):
@@ -487,13 +508,12 @@ class References:
             if outcome_bytes[0] == outcome.ERROR and (known is None or known[0] != outcome.ERROR):
                 self.unheard.came(key, outcome_bytes)
         if outcome_bytes[0] != outcome.ELSEWHERE or self.located.get(key) == Purpose.PLACE:
-            self.located.pop(key, None)  # Else it answers an earlier question: the value will come.
+            self.located.pop(key, None)  # Otherwise a reply with the value will follow.
             self._tickets.pop(key, None)
 
-    # -- for people and tests --------------------------------------------------------------
+    # -- Diagnostics -----------------------------------------------------------------------------
 
     def statistics(self) -> dict[str, int]:
-        """Return counts for status and tests."""
         return {
             "results": len(self.results),
             "shared": len(self.units),
@@ -503,18 +523,18 @@ class References:
         }
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
-        assert all(count > 0 for count in self.extra.values()), "a count of no references"
-        assert all(units > 0 for units in self.units.values()), "a count of no units"
-        assert all(count > 0 for count in self.views.values()), "a count of no views"
+        """Raise AssertionError if an invariant is broken."""
+        assert all(count > 0 for count in self.extra.values()), "a reference count is not positive"
+        assert all(units > 0 for units in self.units.values()), "a unit count is not positive"
+        assert all(count > 0 for count in self.views.values()), "a view count is not positive"
         for number in self.publish:
-            assert number not in self.results, f"{number:x} is here and not published"
+            assert number not in self.results, f"{number:x} has arrived but is not published"
         for key in self.dropped:
-            assert key not in self.results, f"{key!r} is kept for nobody"
-            assert not self.is_shared(key), f"{key!r} is dropped and held"
-        assert self.adopted <= self.units.keys(), "adopted without a hold"
-        assert self.registered <= self.results.keys(), "a result is registered and not here"
-        for key, found in self.results.items():
-            assert found[0] != outcome.HOLDING, f"the holds of {key!r} were not taken over"
-            if isinstance(key, bytes) or found[0] == outcome.ELSEWHERE:
-                assert self.is_shared(key), f"the place of {key!r} is known and not held"
+            assert key not in self.results, f"{key!r} is dropped but has an outcome"
+            assert not self.is_shared(key), f"{key!r} is dropped but still shared"
+        assert self.adopted <= self.units.keys(), "an adopted object has no unit"
+        assert self.registered <= self.results.keys(), "a registered result has no outcome"
+        for key, result in self.results.items():
+            assert result[0] != outcome.HOLDING, f"the references in {key!r} were not unwrapped"
+            if isinstance(key, bytes) or result[0] == outcome.ELSEWHERE:
+                assert self.is_shared(key), f"{key!r} has a location but no reference"

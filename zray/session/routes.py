@@ -1,4 +1,4 @@
-"""What a process knows of one actor, and of each call to it that has no outcome yet."""
+"""A caller's record of one actor and of its pending calls."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -9,9 +9,9 @@ from zray.protocol.ids import ActorId, ProcessId, is_guest
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
 
 CALLS_TOGETHER, CALLS_TOGETHER_FAR = 64, 256
-"""In a stream of calls, one message for so many. To another node each wakes six threads."""
+"""The batch size in a stream of calls. A message to another node wakes six threads."""
 _TOGETHER_MAX, _TOGETHER_SHARE = 512, 4
-"""The same where four times as many have no outcome: the actor is not idle for want of these."""
+"""A batch may grow to a quarter of the pending calls, because the actor has enough work."""
 PENDING, ALIVE, RESTARTING, DEAD = "PENDING", "ALIVE", "RESTARTING", "DEAD"
 
 
@@ -28,23 +28,23 @@ class ActorCall:
         method: str | bytes,
         returns: int,
         arguments: bytes | None,
-        keep: object,
+        keepalive: object,
         retries_left: int,
     ) -> None:
         self.number = number
         self.method = method
         self.returns = returns
         self.arguments = arguments
-        self.keep = keep
+        self.keep = keepalive
         self.retries_left = retries_left
         self.arrived = 0
-        """Of several returns, those that are here: they come in order."""
+        """The number of return values that have arrived. They arrive in order."""
         self.is_late = False
-        """Later calls of other lines left before it."""
+        """Later calls of other wait queues were sent before this one."""
 
 
 class ActorRoute:
-    """What this process knows of one actor, and its calls under way."""
+    """The location and state of one actor, and this process's pending calls to it."""
 
     __slots__ = (
         "actor",
@@ -73,39 +73,38 @@ class ActorRoute:
     def __init__(self, actor: ActorId, pending_calls_max: int) -> None:
         self.actor = actor
         self.class_name = ""
-        """Of its handles here, for people who ask what waits."""
+        """Set by its handles, for the state API."""
         self.state = PENDING
         self.process: ProcessId | None = None
         self.incarnation = -1
         self.over = -1
-        """Its last life that has certainly ended. News of that one may come later still."""
+        """The last incarnation known to be dead. An ACTOR_STATE about it may still arrive."""
         self.cause = b""
         self.pending_calls_max = pending_calls_max
         self.data_only = False
-        """It takes calls whose arguments are data (zray/client/data_calls.py)."""
+        """The actor accepts only plain data as arguments, not pickles."""
         self.is_journaled = False
-        """It knows calls that come again (actors/replay/dedup_table.py)."""
+        """The actor deduplicates repeated calls (actors/replay/dedup_table.py)."""
         self.has_order = True
-        """Its calls run in the order sent, at least within a group: it is neither async nor
-        threaded."""
+        """Calls run in order within each group, because the actor is neither async nor threaded."""
         self.pending: dict[int, ActorCall] = {}
         self.pending_bytes = 0
-        """Of their arguments."""
+        """The total size of the pending calls' arguments."""
         self.outgoing: list[Sequence[Any]] = []
         self.unready: dict[str | int, deque[ActorCall]] = {}
-        """Lines of calls, each behind one that waits for its arguments."""
+        """The wait queues, each headed by a call with unresolved arguments."""
         self.overtaker = 0
-        """The highest call that has left while lower ones waited."""
+        """The highest call number that was sent while lower ones were waiting."""
         self.together = self.together_min = CALLS_TOGETHER
-        """So many leave at once, although more may follow."""
+        """The number of outgoing calls that triggers a flush."""
         self.transferred: list[bytes] = []
-        """The large arguments of the last call that had some, and left alone."""
+        """The large arguments of the last call that had any and was sent alone."""
         self.watched = False
         self.resent = False
-        """Calls of a dead incarnation wait to be sent again: a late reply may still end them."""
+        """Calls of a dead incarnation wait to be resent. A late reply may still complete them."""
 
     def check_room(self) -> None:
-        """Raise PendingCallsLimitError where one more call would be too much."""
+        """Raise PendingCallsLimitError if another call would exceed a limit."""
         count, limit = len(self.pending), self.pending_calls_max
         if 0 <= limit <= count:
             raise PendingCallsLimitError(
@@ -116,14 +115,14 @@ class ActorRoute:
         if self.pending_bytes > ACTOR_BACKLOG_BYTES_MAX:
             raise PendingCallsLimitError(
                 f"{self.pending_bytes} bytes of arguments wait for this actor and"
-                f" {ACTOR_BACKLOG_BYTES_MAX} are the most: get() some results first, or put()"
-                " what several calls take and pass the ref",
+                f" the limit is {ACTOR_BACKLOG_BYTES_MAX}: get() some results first, or put()"
+                " a shared argument and pass the ref",
                 limit=count,
             )
 
     def streams_on(self) -> None:
-        """As many calls as go together are about to leave: of a long stream more do next time."""
+        """Grow the batch size with the number of pending calls. Called when a batch is full."""
         if self.process is None or is_guest(self.process):
-            return  # A program that serves objects reads a message whole, in a turn of its loop.
+            return  # An embedding program handles a whole message in one loop iteration.
         share = len(self.pending) // _TOGETHER_SHARE
         self.together = max(self.together_min, min(share, _TOGETHER_MAX))

@@ -37,7 +37,7 @@ ErrorOutcome = Callable[[str, str], bytes]
 
 
 class Session:
-    """All client state of one process. The shell holds ``lock`` around every method."""
+    """All client state of one process. The I/O layer holds its lock around every method."""
 
     def __init__(self, process: ProcessId, node: ProcessId, error_outcome: ErrorOutcome) -> None:
         self.process = process
@@ -54,34 +54,34 @@ class Session:
         self.watches: list[Watch] = []
         self.references.waiting = (resolver.waiting, self.callbacks, self.watches)
         self.lost: set[ProcessId] = set()
-        """Workers whose death the node has told of since it was asked what it still has."""
-        self.is_asking = False
-        """The node was asked, and has not answered."""
-        # What was dropped unread may hold much memory, and nobody will ever wait for it.
+        """Workers whose deaths the node has reported since the last RECONCILE."""
+        self.is_reconciling = False
+        """A RECONCILE is unanswered."""
+        # Results that were dropped while pending may hold much memory, and have no waiter.
         self.served: tuple[Sized, ...] = (
             *(resolver.waiting, self.callbacks, self.references.publish, self.references.dropped),
             *(self.actors.placeless, self.actors.behind),
             *(self.tasks.leases.waiting, self.lost),
         )
-        """Where anything lies, something moves only if somebody reads the inbox soon."""
+        """If any of these is not empty, progress depends on a thread reading the transport soon."""
         self.gathered: tuple[Sized, ...] = (
             *(self.references.garbage, self.references.voided, self.references.released),
             *(self.references.news, self.tasks.open, self.tasks.ready, self.actors.dirty),
             *(self.outbox.calls, self.outbox.messages, self.outbox.connections),
         )
-        """What flush() turns into messages, and those that wait to be sent."""
+        """Everything that flush() turns into messages, and the messages that are still unsent."""
         self.followed: tuple[Sized, ...] = (
             *(self.tasks.ready, self.actors.dirty),
             *(self.outbox.calls, self.outbox.messages, self.outbox.connections),
         )
-        """The same of what messages may have brought about."""
+        """The part of `flushable` that handling an incoming message can fill."""
         self.on_cancel_asked: Callable[[int, bool, bool], None] = lambda *_fields: None
-        """Called with the lock held: number, force, recursive."""
+        """Called with the lock held. The arguments are number, force and recursive."""
         self.unhandled = 0
 
     @property
     def is_needed(self) -> bool:
-        """Whether others lose something with this process: its tasks, calls, or their results."""
+        """Whether this process has tasks, calls or results that would be lost if it exited."""
         tasks = self.tasks
         waiting = tasks.open or tasks.ready or tasks.batches or self.resolver.tasks
         return bool(
@@ -95,17 +95,17 @@ class Session:
 
     @property
     def expects_results(self) -> bool:
-        """Whether some are on their way, or will be."""
+        """Whether outcomes are in flight or still to come."""
         return bool(self.tasks.batches or self.actors.by_number or self.references.actors)
 
     def flush(self) -> None:
-        """Turn everything gathered into messages."""
+        """Collect dropped references and turn all queued work into messages."""
         if self.references.garbage or self.references.voided:
             self.references.collect()
         self.gather()
 
     def gather(self) -> None:
-        """Do as flush() does, but leave what was dropped: nobody waits for that."""
+        """Turn queued work into messages, but leave the dropped references, which can wait."""
         if self.tasks.open:
             self.tasks.close_open()
         if self.tasks.ready:
@@ -113,32 +113,32 @@ class Session:
         if self.actors.dirty:
             self.actors.flush()
         if self.references.news:
-            self.after_arrival()  # Whoever had taken them in was cut off.
+            self.after_arrival()  # The thread that received them was interrupted.
 
     @property
     def has_unsent(self) -> bool:
-        """Whether flush() has something to send of what messages have brought about."""
+        """Whether incoming messages have left something for flush() to send."""
         return any(self.followed)
 
     def after_arrival(self, *, more_follow: bool = False) -> None:
-        """Serve those who waited for what has just arrived.
+        """Notify the waiters of the outcomes that have just arrived.
 
-        Only the news are looked at: with thousands of waits a look at each of them for every
-        message would cost their square.
+        Only the new keys are checked: scanning thousands of waiters for every message would take
+        quadratic time.
 
         Args:
-            more_follow: flush() is called when the messages behind this one have been obeyed too:
-                the tasks that had waited for any of them leave together.
+            more_follow: the caller handles more messages and then calls flush(), so that the tasks
+                that they unblock leave in one batch.
         """
         references = self.references
         arrived: list[Key] = []
-        while references.news:  # A held call that fails is the outcome another waits for.
-            news = references.news[:]
-            arrived += news
+        while references.news:  # A waiting call that fails may unblock another.
+            keys = references.news[:]
+            arrived += keys
             if self.resolver.waiting:
-                self.resolver.arrived(news)
-            del references.news[: len(news)]
-        if not more_follow:  # Into the outbox: the shell looks there, and nobody else calls.
+                self.resolver.arrived(keys)
+            del references.news[: len(keys)]
+        if not more_follow:  # No flush follows, and the I/O layer only checks the outbox.
             if self.tasks.ready:
                 self.tasks.close_ready()
             if self.actors.dirty:
@@ -149,93 +149,97 @@ class Session:
                     for callback in self.callbacks[key]:
                         callback()
                     del self.callbacks[key]
-        for watch in list(self.watches):
-            if watch.closed:
-                self.watches.remove(watch)
+        for wait_set in list(self.watches):
+            if wait_set.closed:
+                self.watches.remove(wait_set)
             else:
-                self._show(watch, arrived)
+                self._show(wait_set, arrived)
 
     def _is_here(self, key: Key) -> bool:
-        """Whether the outcome is here; the node is asked for one that is elsewhere."""
-        found = self.results.get(key)
-        if found is None:
+        """Return whether the outcome is local. If it is remote, request it from the node."""
+        result = self.results.get(key)
+        if result is None:
             return False
-        if found[0] == outcome.ELSEWHERE:
+        if result[0] == outcome.ELSEWHERE:
             self.references.locate(key)
             return False
         return True
 
-    def follow(self, watch: Watch, keys: Collection[Key]) -> None:
-        """Let a watch tell of these keys (too); those that are here have arrived, in this order."""
+    def follow(self, wait_set: Watch, keys: Collection[Key]) -> None:
+        """Add keys to a wait set. Those whose outcomes are present arrive in the given order."""
         awaited = keys if isinstance(keys, set) else set(keys)
-        # One copy of what may be thousands of keys, and this each time for one of them.
-        watch.keys = watch.keys | awaited if watch.keys else awaited.copy()
-        if watch not in self.watches:
-            self.watches.append(watch)
-        if here := self.results.keys() & awaited:
-            self._show(watch, here if awaited is keys else [key for key in keys if key in here])
-        # Whatever only the node knows is among what it counts for us.
-        for key in self.references.units.keys() & awaited & watch.keys:
-            self.references.locate(key, watch.purpose)
+        # Copy only once: there may be thousands of keys, and one call for each result.
+        wait_set.keys = wait_set.keys | awaited if wait_set.keys else awaited.copy()
+        if wait_set not in self.watches:
+            self.watches.append(wait_set)
+        if present := self.results.keys() & awaited:
+            self._show(
+                wait_set, present if awaited is keys else [key for key in keys if key in present]
+            )
+        # Any object whose value only the node knows has a unit.
+        for key in self.references.units.keys() & awaited & wait_set.keys:
+            self.references.locate(key, wait_set.purpose)
 
-    def _show(self, watch: Watch, news: Iterable[Key]) -> None:
-        awaited = watch.keys
-        here = [
+    def _show(self, wait_set: Watch, keys: Iterable[Key]) -> None:
+        awaited = wait_set.keys
+        present = [
             key
-            for key in dict.fromkeys(filter(awaited.__contains__, news))
-            if watch.purpose == Purpose.PLACE or self._is_here(key)
+            for key in dict.fromkeys(filter(awaited.__contains__, keys))
+            if wait_set.purpose == Purpose.PLACE or self._is_here(key)
         ]
-        if here:
-            at_once(partial(watch.arrived.extend, here), partial(awaited.difference_update, here))
+        if present:
+            at_once(
+                partial(wait_set.arrived.extend, present),
+                partial(awaited.difference_update, present),
+            )
 
     def arguments_later(
-        self, route: ActorRoute, record: ArgumentRecord, ref_args: RefArgs, keep: object = None
+        self, route: ActorRoute, record: ArgumentRecord, ref_args: RefArgs, keepalive: object = None
     ) -> None:
-        """Send the arguments of an actor that the node knows of as soon as they are here."""
+        """Send the constructor arguments of a registered actor after they have resolved."""
 
-        # What it waits for must come even where the actor is killed meanwhile: hence the default.
-        def complete(arguments: bytes, _keep: object = keep) -> None:
+        # The default argument keeps the dependencies alive, even if the actor is killed meanwhile.
+        def complete(arguments: bytes, _keepalive: object = keepalive) -> None:
             self.outbox.call(messages.ACTOR_ARGUMENTS, route.actor, arguments, b"")
 
-        def fail(found: bytes) -> None:
-            self.outbox.call(messages.ACTOR_ARGUMENTS, route.actor, None, found)
-            self.actors.state_changed(route.actor, DEAD, None, None, 0, found)
+        def fail(result: bytes) -> None:
+            self.outbox.call(messages.ACTOR_ARGUMENTS, route.actor, None, result)
+            self.actors.state_changed(route.actor, DEAD, None, None, 0, result)
 
         origin = Origin(number_of(route.actor), 1, "__init__", route.actor)
         self.resolver.add(WaitingCall(record, ref_args, origin, complete, fail))
 
     def name_of(self, number: int) -> str:
-        """Return the name of a task or call that has no outcome yet, for its error; "": it has."""
+        """Return the name of a pending task or call for an error message; "" if it has finished."""
         route = self.actors.by_number.get(number)
         if route is not None:
             return name_of(route.pending[number].method)
-        held = self.resolver.tasks.get(number)
-        return self.tasks.name_of(number) if held is None else name_of(held.origin.name)
+        waiting = self.resolver.tasks.get(number)
+        return self.tasks.name_of(number) if waiting is None else name_of(waiting.origin.name)
 
-    def cancel_unsent(self, number: int, found: bytes) -> bool:
-        """End a task or call that has not left this process; False: it has."""
-        held = self.resolver.tasks.get(number)
-        if held is not None:
-            held.fail(found)
-        elif not (self.actors.cancel_unsent(number, found) or self.tasks.cancel(number, found)):
+    def cancel_unsent(self, number: int, result: bytes) -> bool:
+        """Fail a task or call that has not been sent yet; return False if it has."""
+        waiting = self.resolver.tasks.get(number)
+        if waiting is not None:
+            waiting.fail(result)
+        elif not (self.actors.cancel_unsent(number, result) or self.tasks.cancel(number, result)):
             return False
         self.after_arrival()
         return True
 
     def mend(self) -> None:
-        """Complete what an exception from outside has left half done of a call or a message.
+        """Complete what an asynchronous exception has left half done.
 
-        A message is obeyed again as a whole. What waits for outcomes that are here is told of them
-        again: news that were taken and not passed on are nowhere else.
+        An interrupted message is handled again from its start. Waiters whose outcomes are present
+        are notified again, because their arrivals may have been dequeued and then lost.
         """
         self.tasks.mend()
         self.actors.mend()
         awaited = {*self.resolver.waiting, *self.callbacks}
-        awaited.update(*(watch.keys for watch in self.watches))
+        awaited.update(*(wait_set.keys for wait_set in self.watches))
         self.references.news.extend(key for key in awaited if key in self.results)
 
     def statistics(self) -> dict[str, int]:
-        """Return the counts of all machines."""
         return {
             **self.references.statistics(),
             **self.tasks.statistics(),
@@ -245,20 +249,24 @@ class Session:
         }
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is broken."""
         self.references.check()
         self.tasks.check()
         self.actors.check()
         self.resolver.check()
         for number, stream in self.streams.open.items():
             assert stream.number == number
-            assert 0 <= stream.consumed <= stream.arrived, "an item taken before it came"
-        news = set(self.references.news)
+            assert 0 <= stream.consumed <= stream.arrived, "an item was consumed before it arrived"
+        arrivals = set(self.references.news)
         for key in self.callbacks:
-            assert key in news or not self._has(key), f"{key!r} is here and nobody was called"
-        for watch in self.watches:
-            told = self.results.__contains__ if watch.purpose == Purpose.PLACE else self._has
-            assert all(key in news or not told(key) for key in watch.keys), "news untold"
+            assert key in arrivals or not self._has(key), f"the callbacks of {key!r} were not run"
+        for wait_set in self.watches:
+            is_present = (
+                self.results.__contains__ if wait_set.purpose == Purpose.PLACE else self._has
+            )
+            assert all(key in arrivals or not is_present(key) for key in wait_set.keys), (
+                "news untold"
+            )
 
     def _has(self, key: Key) -> bool:
         return self.results.get(key, outcome.ELSEWHERE_OUTCOME)[0] != outcome.ELSEWHERE
@@ -266,7 +274,7 @@ class Session:
     # -- messages ----------------------------------------------------------------------------------
 
     def handle(self, sender: bytes, message: list[Any], payloads: list[bytes]) -> None:
-        """Apply one mailbox message. Unknown kinds for a client are counted, not obeyed."""
+        """Handle one message. Kinds that are not meant for a client are only counted."""
         _version, kind, _payload_count, *fields = message
         if kind in self._HANDLERS:
             self._HANDLERS[kind](self, sender, payloads, *fields)
@@ -306,7 +314,8 @@ class Session:
     ) -> None:
         batches, outcomes = self.tasks.batches, payloads or inline
         if batches and not batches.keys().isdisjoint(numbers):
-            self.tasks.replied(numbers, outcomes, special)  # No worker has both kinds.
+            # A worker runs tasks or actors, not both.
+            self.tasks.replied(numbers, outcomes, special)
         else:
             self.actors.replied(numbers, outcomes, special)
 
@@ -332,40 +341,40 @@ class Session:
         self.on_cancel_asked(number, bool(force), bool(recursive))
 
     def _left_behind(self, _sender: bytes, _: list[bytes], objects: list[bytes]) -> None:
-        # Whoever says it: only that goes of which we have no word.
+        # Any sender is accepted, because only results that were never reported are released.
         references = self.references
-        for identity in objects:
-            key = references.key_of(identity)
+        for object_id in objects:
+            key = references.key_of(object_id)
             if isinstance(key, int) and key not in references.registered:
                 references.left_behind(key, is_awaited=self._is_awaited(key))
 
     def _is_awaited(self, number: int) -> bool:
-        """Whether word of this result may come still, from another execution perhaps."""
+        """Return whether an outcome for this object may still arrive, possibly from a retry."""
         task = task_number_of(number)
         stream, route = self.streams.open.get(task), self.actors.by_number.get(task)
         if stream is not None and number != task:
             return number > return_number(task, stream.arrived)
         batch = self.tasks.batch_of(task)
-        made_by = route.pending[task] if route is not None else batch and batch.task_class
-        if made_by and made_by.returns < 0 and number != task:
-            return False  # An item of a generator whose consumer has gone.
+        producer = route.pending[task] if route is not None else batch and batch.task_class
+        if producer and producer.returns < 0 and number != task:
+            return False  # An item of a generator that was closed.
         if route is not None:
             return number >= return_number(task, route.pending[task].arrived)
         return self.tasks.is_outstanding(task)
 
     def reconcile(self) -> None:
-        """Ask the node which outstanding tasks it does not have. The shell waits a moment first.
+        """Ask the node which pending tasks it does not have. The I/O layer waits a moment first.
 
-        One question at a time: two answers that miss the same task would have it sent twice, and
-        use up two of its retries. While one is under way, ``lost`` has the shell come again.
+        Only one request is in flight at a time: two replies that both miss a task would resubmit it
+        twice and use up two retries. Meanwhile `dead_workers` makes the I/O layer call again.
         """
-        if self.is_asking:
+        if self.is_reconciling:
             return
         rows = self.tasks.unfinished()
         if rows:
-            # By mailbox, behind the submissions it asks about.
-            asked = (self.lost.clear, partial(setattr, self, "is_asking", True))
-            self.outbox.message(self.node, messages.RECONCILE, rows, then=asked)
+            # A message, not an RPC, so that it arrives after the submissions that it lists.
+            mark_sent = (self.lost.clear, partial(setattr, self, "is_reconciling", True))
+            self.outbox.message(self.node, messages.RECONCILE, rows, then=mark_sent)
         else:
             self.lost.clear()
 
@@ -377,14 +386,14 @@ class Session:
             for start, end in list(batch.missing()):
                 for at, to in self.tasks.again(batch, max(start, low), min(end, high)):
                     self._crash(batch, at, to, "its worker died before the result left it")
-        self.is_asking = False
+        self.is_reconciling = False
 
     def _crash(self, batch: TaskBatch, low: int, high: int, reason: str) -> None:
-        found = self.error_outcome(
+        result = self.error_outcome(
             "task", f"{reason}; max_retries={batch.task_class.max_retries} are used up"
         )
         for item in range(low, high):
-            self.tasks.failed(batch, item, found)
+            self.tasks.failed(batch, item, result)
 
     def _task_failed(self, first: int, items: list[int], error: bytes) -> None:
         batch = self.tasks.batches.get(first)
@@ -398,13 +407,13 @@ class Session:
         self.tasks.leases.granted(self.tasks.classes[class_no].shape, worker, is_revoked=revoked)
 
     def _located(self, objects: list[list[Any]]) -> None:
-        for identity, found, ticket in objects:
-            self.references.found(identity, found, ticket)
+        for object_id, result, ticket in objects:
+            self.references.found(object_id, result, ticket)
 
     def _yielded(
-        self, sender: bytes, _: list[bytes], number: int, index: int, found: bytes
+        self, sender: bytes, _: list[bytes], number: int, index: int, result: bytes
     ) -> None:
-        self.streams.yielded(sender, number, index, found)
+        self.streams.yielded(sender, number, index, result)
 
     _HANDLERS: ClassVar[dict[int, Callable[..., None]]] = {
         messages.RESULTS: _results,

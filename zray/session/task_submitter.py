@@ -45,22 +45,22 @@ class Tasks:
         self.held_numbers = HeldNumbers(self.take_numbers)
         self.batches: dict[int, TaskBatch] = {}
         self.cancelled: dict[int, bytes] = {}
-        """What becomes of tasks that are cancelled at a leased worker, should it give them back."""
+        """The errors of tasks cancelled at a leased worker, used if the worker returns them."""
         self.leases = WorkerLeases(outbox, references, self.batches, self.enqueue)
         self.split_values: Callable[[bytes, int], bytes] = lambda values, _item: values
-        """Set by the shell: pick one item out of a pickled list, as an outcome."""
+        """Set by the I/O layer. Extracts one item of a pickled list as an outcome."""
 
     # -- submitting --------------------------------------------------------------------------
 
     def declare(self, spec: TaskSpec) -> TaskClass:
-        """Give a function with its options a number and tell the node."""
+        """Register a task class with the node under a new number."""
         task_class = TaskClass(len(self.classes), spec)
-        made = (partial(self.classes.append, task_class),)
-        self.outbox.call(messages.DECLARE_CLASS, task_class.number, spec, then=made)
+        register = (partial(self.classes.append, task_class),)
+        self.outbox.call(messages.DECLARE_CLASS, task_class.number, spec, then=register)
         return task_class
 
     def take_numbers(self, count: int = 1) -> int:
-        """Return the first of ``count`` fresh numbers."""
+        """Reserve `count` task numbers and return the first."""
         first = self.next_number
         self.next_number = first + count
         return first
@@ -69,10 +69,10 @@ class Tasks:
         self,
         task_class: TaskClass,
         arguments: bytes,
-        keep: object,
+        keepalive: object,
         inputs: Sequence[ObjectId] = (),
     ) -> int:
-        """Add one task to its class's open batch, whose inputs it shares; returns its number."""
+        """Add a task to the open batch of its class and return its number."""
         calls = task_class.open_calls
         if inputs != task_class.open_inputs:
             if calls:
@@ -80,15 +80,16 @@ class Tasks:
                 calls = task_class.open_calls
             task_class.open_inputs = inputs
         if not calls:
-            # The block is given back when the batch closes, unless somebody numbered on.
+            # Reserve a block of numbers. The rest is returned on close, unless later ones are
+            # taken.
             task_class.open_first = self.next_number
             self.next_number += BATCH_TASKS_MAX
             self.open[task_class.number] = task_class
         number = task_class.open_first + len(calls)
         task_class.open_bytes += len(arguments)
-        if keep is not None:
-            task_class.open_keep.append(keep)
-        calls.append(arguments)  # Last: from here on it is submitted, whoever is cut off.
+        if keepalive is not None:
+            task_class.open_keep.append(keepalive)
+        calls.append(arguments)  # This step commits the submission, so it comes last.
         if len(calls) >= task_class.together or task_class.open_bytes >= BATCH_BYTES_MAX:
             self._close(task_class)
         return number
@@ -96,21 +97,21 @@ class Tasks:
     def close_ready(self) -> None:
         """Make batches of the tasks that have become ready."""
         for first, tasks in self.ready.batches():
-            made = self.batches.get(first)  # It exists if an exception has interrupted this loop.
-            if made is not None:
-                self.ready.left(first, made.count)
+            batch = self.batches.get(first)  # It exists if an exception has interrupted this loop.
+            if batch is not None:
+                self.ready.left(first, batch.count)
                 continue
-            classes, calls, keeps, inputs = zip(*tasks, strict=True)
+            classes, calls, keepalives, inputs = zip(*tasks, strict=True)
             closed = partial(self.ready.left, first, len(tasks))
             self._route(
-                classes[0], first, calls, [each for each in keeps if each], inputs[0], closed
+                classes[0], first, calls, [each for each in keepalives if each], inputs[0], closed
             )
 
     def map_batch(
-        self, task_class: TaskClass, mode: int, count: int, keep: list[object]
+        self, task_class: TaskClass, mode: int, count: int, keepalive: list[object]
     ) -> TaskBatch:
-        """Return a batch for ``count`` items of a map, which has no payload yet."""
-        batch = TaskBatch(task_class, self.take_numbers(count), count, mode, b"", keep)
+        """Return a batch for `count` items of a map, without a payload yet."""
+        batch = TaskBatch(task_class, self.take_numbers(count), count, mode, b"", keepalive)
         batch.values = []
         return batch
 
@@ -122,7 +123,7 @@ class Tasks:
             self.enqueue(batch, 0, batch.count)
 
     def watch_item(self, batch: TaskBatch, item: int) -> int:
-        """Make one item of a map an object of its own, now or when it arrives."""
+        """Make an item of a map a separate object, now or when it arrives; return its number."""
         number = batch.first + item
         if item not in batch.watched:
             batch.watched.add(item)
@@ -131,16 +132,16 @@ class Tasks:
                     self.references.arrived(number, self.split_values(values, item - low))
         return number
 
-    def abandon(self, batches: list[TaskBatch], made: frozenset[int]) -> None:
-        """A map's sequence is gone: outcomes that nobody else refers to go with it."""
+    def abandon(self, batches: list[TaskBatch], with_refs: frozenset[int]) -> None:
+        """Drop the results of a discarded map, except the items that have their own references."""
         start = 0
         for batch in batches:
             batch.abandoned = True
             batch.values = []
             numbers = range(batch.first, batch.first + batch.count)
-            # C code looks at each of a million items. Few have outcomes outside the batch's values.
+            # filter() keeps a million items in C code. Few of them have separate outcomes.
             for number in filter(self.results.__contains__, numbers):
-                if start + number - batch.first not in made:
+                if start + number - batch.first not in with_refs:
                     self.references.garbage.append(number)
             start += batch.count
 
@@ -150,27 +151,27 @@ class Tasks:
             self._close(task_class)
 
     def are_open_and_quick(self) -> bool:
-        """Whether tasks wait to be sent that take less than their message does (any thread)."""
+        """Return whether an open batch has tasks shorter than a worker's wakeup (any thread)."""
         return any(each.each_us < WORTH_A_WORKER_US for each in list(self.open.values()))
 
-    def cancel(self, number: int, found: bytes) -> bool:
-        """End a task that waits for a lease with the outcome `found`; False if it has been sent."""
+    def cancel(self, number: int, error: bytes) -> bool:
+        """Fail a task that waits for a lease with `error`; return False if it has been sent."""
         self.close_open()
         batch = self.batch_of(number)
         if batch is None:
             return False
         if batch.count == 1 and batch.first in self.leases.waiting:
-            self.failed(batch, 0, found)
+            self.failed(batch, 0, error)
             return True
         self.leases.withdraw(batch)
         if batch.target is not None:
-            self.cancelled[number] = found
+            self.cancelled[number] = error
         return False
 
     def _close(self, task_class: TaskClass) -> None:
         first, calls = task_class.open_first, task_class.open_calls
-        keep, inputs = task_class.open_keep, task_class.open_inputs
-        self._route(task_class, first, calls, keep, inputs, partial(self._closed, task_class))
+        keepalive, inputs = task_class.open_keep, task_class.open_inputs
+        self._route(task_class, first, calls, keepalive, inputs, partial(self._closed, task_class))
         if self.next_number == first + BATCH_TASKS_MAX:
             self.next_number = first + len(calls)
 
@@ -189,10 +190,11 @@ class Tasks:
     ) -> None:
         """Split tasks into batches for leased workers, or send them to the node as one.
 
-        `closed` is called after the batches exist and before they are sent: mend() relies on that.
+        `closed` is called after the batches exist and before they are sent.
+        repair_after_interrupt() relies on that order.
         """
         sizes: list[int] = []
-        # A task with remote inputs is better off where those are.
+        # A task with remote inputs should run near them, which the node decides.
         if task_class.may_lease and not inputs:
             sizes = self.leases.plan(task_class, len(calls))
         else:
@@ -202,13 +204,13 @@ class Tasks:
             batch.inputs, self.batches[first] = inputs, batch
             closed()
             return self.leases.submit(batch) if sizes else self.enqueue(batch, 0, batch.count)
-        made: dict[int, TaskBatch] = {}
+        batches: dict[int, TaskBatch] = {}
         for size, end in zip(sizes, accumulate(sizes), strict=True):
             number, payload = first + end - size, pack_bytes(calls[end - size : end])
-            made[number] = TaskBatch(task_class, number, size, MODE_CALLS, payload, keep)
-        self.batches.update(made)
+            batches[number] = TaskBatch(task_class, number, size, MODE_CALLS, payload, keep)
+        self.batches.update(batches)
         closed()
-        for batch in made.values():
+        for batch in batches.values():
             self.leases.submit(batch)
 
     def enqueue(
@@ -222,40 +224,40 @@ class Tasks:
     ) -> None:
         """Send the unfinished items of a range to the node; `times` counts earlier attempts."""
         retries = batch.task_class.max_retries
-        left = retries if retries < 0 else max(0, retries - times)
+        retries_left = retries if retries < 0 else max(0, retries - times)
         row: list[Any] = [batch.task_class.number, batch.first, batch.count, low, high, batch.mode]
-        row += [left, list(batch.inputs)] if batch.inputs else [left]
-        noted: list[Callable[[], object]] = [*then, partial(setattr, batch, "sent", True)]
-        noted.append(partial(setattr, batch, "target", None))
+        row += [retries_left, list(batch.inputs)] if batch.inputs else [retries_left]
+        steps: list[Callable[[], object]] = [*then, partial(setattr, batch, "sent", True)]
+        steps.append(partial(setattr, batch, "target", None))
         if times:
-            noted.append(partial(batch.resent.update, dict.fromkeys(range(low, high), times)))
+            steps.append(partial(batch.resent.update, dict.fromkeys(range(low, high), times)))
         rows = [row]
         if batch.done.find(1, low, high) >= 0:  # One message, so that no exception splits them.
             spans = ((max(start, low), min(end, high)) for start, end in batch.missing())
             rows = [[*row[:3], start, end, *row[5:]] for start, end in spans if start < end]
         payloads = (batch.payload,) * len(rows)
-        self.outbox.message(self.node, messages.SUBMIT, rows, payloads=payloads, then=noted)
+        self.outbox.message(self.node, messages.SUBMIT, rows, payloads=payloads, then=steps)
 
     # -- outcomes ----------------------------------------------------------------------------
 
     def replied(self, numbers: list[int], outcomes: list[bytes], special: bool) -> None:
-        """REPLIES: outcomes of single tasks that went to a leased worker."""
+        """Handle REPLIES, the outcomes of single tasks that ran on a leased worker."""
         references = self.references  # The first case below saves 5 % of a synchronous task.
         is_plain = not (special or references.dropped or references.publish or references.doubtful)
-        for number, found in zip(numbers, outcomes, strict=True):
+        for number, result in zip(numbers, outcomes, strict=True):
             batch = self.batches.get(number)
             if is_plain and batch is not None and batch.done == b"\0" and not batch.abandoned:
-                self.results[number] = found
+                self.results[number] = result
                 references.heard((number,))
                 batch.done[0] = 1
                 self._finish(batch)
             else:
-                self.results_arrived(number, 0, 1, [found], special)
+                self.results_arrived(number, 0, 1, [result], special)
 
     def results_arrived(
         self, first: int, low: int, count: int, outcomes: list[bytes], special: bool
     ) -> None:
-        """RESULTS: outcomes of consecutive tasks of a batch, ``returns`` for each."""
+        """Handle RESULTS, the outcomes of consecutive tasks of a batch, `returns` for each task."""
         batch = self.batches.get(first)
         if batch is None:
             self._results_again(first + low, count, outcomes)
@@ -269,7 +271,7 @@ class Tasks:
             if count == 1:
                 self._results_again(first + low, count, outcomes)
                 return
-            # After a crash the steps of two executions need not begin at the same items.
+            # After a crash, the ranges that two executions report may overlap only in part.
             for item in range(count):
                 self.results_arrived(
                     first, low + item, 1, outcomes[item * returns : (item + 1) * returns], special
@@ -281,8 +283,8 @@ class Tasks:
             indices = range(returns)
             numbers = [return_number(task, index) for task in numbers for index in indices]
         if special or references.dropped or references.publish or references.doubtful:
-            for each, found in zip(numbers, outcomes, strict=True):
-                references.arrived(each, found)
+            for each, result in zip(numbers, outcomes, strict=True):
+                references.arrived(each, result)
         else:
             self.results.update(zip(numbers, outcomes, strict=True))
             references.heard(numbers)
@@ -293,20 +295,19 @@ class Tasks:
         self._mark(batch, low, count)
 
     def timed(self, first: int, count: int, busy_us: int) -> None:
-        """So many tasks of a batch have taken so long."""
         batch = self.batches.get(first)
         if batch is not None and count > 0:
             batch.task_class.took(busy_us / count, count)
 
     def _results_again(self, number: int, count: int, outcomes: list[bytes]) -> None:
-        """A second execution after a crash: the first outcome stands."""
+        """Discard the results of a repeated execution, because the first outcome stands."""
         returns = len(outcomes) // count if count > 0 else 1
-        for position, found in enumerate(outcomes):
+        for position, result in enumerate(outcomes):
             index, task = position % returns, position // returns
-            self.references.arrived_again(return_number(number + task, index), found)
+            self.references.arrived_again(return_number(number + task, index), result)
 
     def map_arrived(self, first: int, low: int, count: int, values: bytes) -> None:
-        """MAP_RESULTS: one pickled list with the values of consecutive items."""
+        """Handle MAP_RESULTS, one pickled list with the values of consecutive items."""
         batch = self.batches.get(first)
         if batch is None:
             return  # A second execution after a crash: the first outcome stands.
@@ -336,7 +337,7 @@ class Tasks:
             self._finish(batch)
 
     def _finish(self, batch: TaskBatch) -> None:
-        """Every item has its outcome."""
+        """Forget a batch whose items all have outcomes."""
         self.leases.finished(batch)
         if self.cancelled:
             for number in range(batch.first, batch.first + batch.count):
@@ -346,7 +347,6 @@ class Tasks:
         del self.batches[batch.first]
 
     def failed(self, batch: TaskBatch, item: int, outcome_bytes: bytes) -> None:
-        """End one item with an error outcome."""
         if batch.done[item]:
             return
         number = batch.first + item
@@ -357,7 +357,7 @@ class Tasks:
         self._mark(batch, item, 1)
 
     def batch_of(self, number: int) -> TaskBatch | None:
-        """Return the outstanding batch that holds this task number."""
+        """Return the pending batch that contains this task number."""
         batch = self.batches.get(number)
         if batch is not None:
             return batch
@@ -367,7 +367,7 @@ class Tasks:
         return None
 
     def name_of(self, number: int) -> str:
-        """Return the name of a task that was submitted and has no outcome yet, else ""."""
+        """Return the name of a pending task, or "" if there is none with this number."""
         for task_class in self.open.values():
             if 0 <= number - task_class.open_first < len(task_class.open_calls):
                 return task_class.name_in(task_class.open_calls[number - task_class.open_first])
@@ -375,26 +375,25 @@ class Tasks:
         return "" if batch is None else batch.name_of(number)
 
     def is_queued(self, number: int) -> bool:
-        """Return whether this batch is the node's and none of it has an outcome yet."""
+        """Return whether this batch went to the node and has no outcomes yet."""
         batch = self.batches.get(number)
         return batch is not None and batch.target is None and batch.done.find(1) < 0
 
     def is_outstanding(self, number: int) -> bool:
-        """Return whether task ``number`` has been submitted and has no outcome yet."""
         batch = self.batch_of(number)
         return batch is not None and not batch.done[number - batch.first]
 
     # -- deaths --------------------------------------------------------------------------------
 
     def worker_died(self, worker: ProcessId, reason: str) -> list[TaskBatch]:
-        """A worker is gone: returns leased batches that may not run again (max_retries 0)."""
+        """Retry the tasks of a dead leased worker; return the batches that have no retries left."""
         self.leases.held.pop(worker, None)
         ran = [batch for batch in self.batches.values() if batch.target == worker]
         lost = [(batch, low, high) for batch in ran for low, high in batch.missing()]
         return [batch for batch, low, high in lost if self.again(batch, low, high)]
 
     def again(self, batch: TaskBatch, low: int, high: int) -> list[tuple[int, int]]:
-        """Submit items once more; returns the ranges whose retries are used up."""
+        """Resubmit items, and return the ranges whose retries are used up."""
         retries, resent = batch.task_class.max_retries, batch.resent
         spent = []
         while low < high:
@@ -409,7 +408,7 @@ class Tasks:
         return spent
 
     def given_back(self, worker: ProcessId, first: int, low: int, high: int) -> None:
-        """GIVEN_BACK: a leased worker has requeued the end of a batch. The node gets it."""
+        """Handle TASKS_RETURNED: send the requeued tail of a leased batch to the node."""
         batch = self.batches.get(first)
         if batch is None or batch.target != worker or not 0 <= low < high <= batch.count:
             return  # The worker has died since, or this message is handled a second time.
@@ -435,21 +434,21 @@ class Tasks:
         else:
             rest = batch
             self.leases.finished(batch)
-            rest.sent, rest.target = False, None  # From here on mend() would send it.
+            rest.sent, rest.target = False, None  # From here on, a repair would send it.
         if not rest.sent:
             self._requeue(rest)
 
     def _requeue(self, batch: TaskBatch) -> None:
         """Send an unsent batch to the node, without the tasks that were cancelled at a worker."""
         for item in range(batch.count) if self.cancelled else ():
-            if (found := self.cancelled.get(batch.first + item)) is not None:
-                self.failed(batch, item, found)
+            if (result := self.cancelled.get(batch.first + item)) is not None:
+                self.failed(batch, item, result)
                 self.cancelled.pop(batch.first + item, None)
         if batch.done.find(0) >= 0:
             self.enqueue(batch, 0, batch.count)
 
     def unfinished(self) -> list[list[int]]:
-        """Return [first, low, high] of everything the node should have: for RECONCILE."""
+        """Return [first, low, high] for each range that the node should have, for RECONCILE."""
         return [
             [batch.first, low, high]
             for batch in self.batches.values()
@@ -458,11 +457,11 @@ class Tasks:
         ]
 
     def mend(self) -> None:
-        """Complete what an exception has left half done."""
+        """Complete what an asynchronous exception has left half done."""
         self.close_ready()
         for task_class in self.classes:
-            made = self.batches.get(task_class.open_first) if task_class.open_calls else None
-            if made is not None and made.task_class is task_class:
+            existing = self.batches.get(task_class.open_first) if task_class.open_calls else None
+            if existing is not None and existing.task_class is task_class:
                 self._closed(task_class)
             if task_class.open_calls:
                 self.open[task_class.number] = task_class
@@ -475,10 +474,9 @@ class Tasks:
                 self._requeue(batch)
         self.leases.mend()
 
-    # -- for people and tests ----------------------------------------------------------------
+    # -- Diagnostics -----------------------------------------------------------------------------
 
     def statistics(self) -> dict[str, int]:
-        """Return counts for status and tests."""
         return {
             "outstanding_tasks": sum(batch.done.count(0) for batch in self.batches.values()),
             "open_tasks": sum(len(each.open_calls) for each in self.open.values()),
@@ -486,14 +484,16 @@ class Tasks:
         }
 
     def check(self) -> None:
-        """Raise AssertionError where an invariant is broken."""
+        """Raise AssertionError if an invariant is broken."""
         for first, batch in self.batches.items():
             assert batch.first == first
-            assert batch.done.find(0) >= 0, f"batch {first:x} is over and not forgotten"
-            assert first + batch.count <= self.next_number, "a number given out twice"
+            assert batch.done.find(0) >= 0, f"batch {first:x} has finished but is still pending"
+            assert first + batch.count <= self.next_number, "a task number was assigned twice"
         for number, task_class in self.open.items():
             assert task_class.number == number
-            assert 0 < len(task_class.open_calls) < BATCH_TASKS_MAX, "an open batch, empty or full"
+            assert 0 < len(task_class.open_calls) < BATCH_TASKS_MAX, (
+                "an open batch is empty or full"
+            )
             assert task_class.open_first + len(task_class.open_calls) <= self.next_number
         for task_class in self.classes:
             assert bool(task_class.open_calls) == (task_class.number in self.open)

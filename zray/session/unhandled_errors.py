@@ -1,11 +1,9 @@
-"""Outcomes that are errors: who waits hears of the first, and what nobody asked for is to be told.
+"""Tracks failed results, so that waiters fail fast and unretrieved errors are logged.
 
-What    Unheard follows each error that comes until somebody has asked for it or its last reference
-        goes; in ``left`` lie those that nobody will ask for any more. An Alarm rings for whoever
-        waits for many outcomes as soon as one of them has failed.
-        Asked for is: it was raised to somebody, alone or as the first of those got together with
-        it, or it went into another task as an argument, whose own error tells of it.
-Never   looks at an outcome that is a value: what succeeds pays nothing.
+An error counts as retrieved if it was raised to the program, if another error of the same get() was
+raised in its place, or if it was passed to a task, whose own error then reports it. An error that
+is never retrieved is logged after its last reference is dropped. Successful results never reach
+this module, so they pay nothing for it.
 """
 
 from collections import deque
@@ -16,28 +14,28 @@ from zray.protocol.ids import task_number_of
 Key = int | bytes
 
 _GROUPS_KEPT = 64
-"""Maps of which one error was raised: the later errors of so many of them stay unsaid."""
+"""The number of failed maps whose later errors are suppressed."""
 _CAUSES_KEPT = 1024
 
 
 class Alarm:
-    """Rings when one of many awaited outcomes is an error.
+    """Detects the first error among many awaited objects.
 
     Args:
-        awaited: returns the keys that matter; called when the first error comes, of whomever.
+        awaited: returns the awaited keys. It is called once, when any error first arrives.
     """
 
     __slots__ = ("_among", "_awaited", "_rang", "errors")
 
     def __init__(self, awaited: Callable[[], Container[Key]]) -> None:
         self.errors: deque[Key] = deque()
-        """That have come and were not looked at."""
+        """The errors that have arrived and have not been checked yet."""
         self._awaited = awaited
         self._among: Container[Key] | None = None
         self._rang = False
 
     def rang(self) -> bool:
-        """Return whether one that matters has come; costs a look at the errors alone."""
+        """Return whether an awaited object has failed, in time linear in the number of errors."""
         while self.errors and not self._rang:
             if self._among is None:
                 self._among = self._awaited()
@@ -46,31 +44,31 @@ class Alarm:
 
 
 class _Failure:
-    """What one task ended with: an outcome for each of its returns."""
+    """The error of one task, shared by all of its return values."""
 
     __slots__ = ("found", "heard", "refs")
 
-    def __init__(self, found: bytes) -> None:
-        self.found = found
+    def __init__(self, error: bytes) -> None:
+        self.found = error
         self.heard = False
         self.refs = 0
 
 
 class Unheard:
-    """The errors of one process's own tasks and calls. Methods need the session's lock."""
+    """The errors of one process's tasks and calls. Methods need the session's lock."""
 
     def __init__(self) -> None:
         self.keys: dict[Key, _Failure | None] = {}
-        """Errors that are here and that nobody asked for; None: asked for before it is here."""
+        """The unretrieved errors. None marks a key that was retrieved while still pending."""
         self.left: deque[tuple[Key, bytes]] = deque()
-        """Outcomes that nobody can ask for any more, for the shell to tell of."""
+        """Errors that can no longer be retrieved. The I/O layer logs them."""
         self.alarms: list[Alarm] = []
         self._groups: deque[Container[Key]] = deque(maxlen=_GROUPS_KEPT)
         self._causes: dict[int, None] = {}
-        """Hashes of errors that were raised: one death is the error of many calls."""
+        """The hashes of raised errors. One actor's death is the same error for many calls."""
 
-    def came(self, key: Key, found: bytes) -> None:
-        """An error is the outcome of this, for the first time."""
+    def came(self, key: Key, error: bytes) -> None:
+        """Record a new error outcome."""
         self.ring(key)
         if key in self.keys:
             self.keys.pop(key)
@@ -81,32 +79,31 @@ class Unheard:
         if isinstance(key, int) and key != task_number_of(key):
             failure = self.keys.get(task_number_of(key))  # Another return of the same task.
         if failure is None:
-            failure = _Failure(found)
+            failure = _Failure(error)
         failure.refs += 1
         self.keys[key] = failure
 
     def ring(self, key: Key) -> None:
-        """Tell those who wait for many."""
         for alarm in self.alarms:
             alarm.errors.append(key)
 
-    def asked(self, key: Key, found: bytes) -> None:
-        """This error was raised to somebody, or in a task that takes it as an argument."""
+    def asked(self, key: Key, error: bytes) -> None:
+        """Record that an error was raised to the program, or in a dependent task."""
         failure = self.keys.pop(key, None)
         if failure is not None:
             failure.heard = True
-        self._causes[hash(found)] = None
+        self._causes[hash(error)] = None
         if len(self._causes) > _CAUSES_KEPT:
             del self._causes[next(iter(self._causes))]
 
-    def not_asked(self, key: Key, found: bytes) -> None:
-        """It was read for a future, and nobody has looked at that yet."""
-        failure = self.keys[key] = _Failure(found)
+    def not_asked(self, key: Key, error: bytes) -> None:
+        """Mark an error as unretrieved again: it was only read into a future."""
+        failure = self.keys[key] = _Failure(error)
         failure.refs = 1
-        self._causes.pop(hash(found), None)
+        self._causes.pop(hash(error), None)
 
     def asked_together(self, keys: Iterable[Key], results: Collection[Key]) -> None:
-        """One of these was raised, and stood for all: also for those that are yet to come."""
+        """Mark all these keys as retrieved, even pending ones, because one was raised."""
         for key in keys:
             failure = self.keys.pop(key, None)
             if failure is not None:
@@ -115,33 +112,32 @@ class Unheard:
                 self.keys[key] = None
 
     def asked_in_group(self, group: Container[Key]) -> None:
-        """The same for a map, whose keys are too many to be listed."""
+        """Do as mark_all_retrieved() does for a map, whose keys are too many to list."""
         for key in [key for key in self.keys if key in group]:
             self.dismiss(key)
         self._groups.append(group)
 
     def passed_on(self, key: Key) -> None:
-        """It is dropped here before its outcome has come, and its new holder may ask."""
+        """Suppress the error of a pending object that another process now holds."""
         self.keys.setdefault(key, None)
 
     def dismiss(self, key: Key) -> None:
-        """Nobody is to be told of this one."""
+        """Suppress the error of this key."""
         failure = self.keys.pop(key, None)
         if failure is not None:
             failure.heard = True
 
     def dropped(self, key: Key, *, is_here: bool, is_shared: bool = False) -> None:
-        """The last reference of this process to one of ``keys`` is gone.
+        """Handle the drop of the last local reference to a tracked key.
 
         Args:
-            key: which.
-            is_here: whether its outcome had come.
-            is_shared: it was passed on within a value: its new holder may ask.
+            is_here: whether the outcome has arrived.
+            is_shared: the reference was sent inside a value, so its new holder may retrieve it.
         """
         failure = self.keys[key]
         if failure is None:
             if is_here:
-                del self.keys[key]  # It was a value after all.
+                del self.keys[key]  # The task succeeded after all.
             return
         del self.keys[key]
         failure.refs -= 1
@@ -149,14 +145,14 @@ class Unheard:
             self.left.append((key, failure.found))
 
     def end(self) -> None:
-        """The session ends: nobody can ask for what is here either."""
+        """Queue all unretrieved errors for logging, because the session is ending."""
         for key in list(self.keys):
             self.dropped(key, is_here=True)
 
     def take(self) -> list[tuple[Key, bytes, bool]]:
-        """Return what is to be told of, and whether the very same was raised to somebody."""
+        """Return the errors to log, each with whether an identical error was raised."""
         taken = []
         while self.left:
-            key, found = self.left.popleft()
-            taken.append((key, found, hash(found) in self._causes))
+            key, error = self.left.popleft()
+            taken.append((key, error, hash(error) in self._causes))
         return taken

@@ -1,8 +1,4 @@
-"""What somebody waits for of many outcomes.
-
-What    A Watch has the keys that are awaited, and those that have come.
-Never   looks for them: Session tells it of each.
-"""
+"""A set of objects that a caller waits for. The session updates it as outcomes arrive."""
 
 from collections import deque
 
@@ -12,11 +8,11 @@ from .reference_counter import Key
 
 
 class Watch:
-    """Keys that somebody waits for, and those of them that have come, in the order they came.
+    """The keys that are still awaited, and those that have arrived, in order of arrival.
 
     Args:
-        purpose: Purpose.PLACE where a value on another node, or on disk, has come; else it is
-            brought here first.
+        purpose: with Purpose.PLACE, a remote or spilled value counts as arrived. Otherwise it is
+            fetched first.
     """
 
     __slots__ = ("arrived", "closed", "keys", "purpose")
@@ -24,11 +20,9 @@ class Watch:
     def __init__(self, purpose: int = Purpose.GET) -> None:
         self.purpose = purpose
         self.keys: set[Key] = set()
-        """Not here yet."""
         self.arrived: deque[Key] = deque()
         self.closed = False
-        """Nobody looks any more. Set without the lock: a collected generator does it, too."""
+        """The caller has stopped waiting. A generator's finalizer sets this without the lock."""
 
     def has(self, count: int) -> bool:
-        """Whether as many have come, or had come before."""
         return len(self.arrived) >= count

@@ -1,19 +1,30 @@
 """Worker leases: the submitter sends tasks straight to workers and bypasses the node's queue.
 
-There is one policy. Short tasks are pipelined to the leased worker with the least queued time, up
-to a bound, and the rest goes to the node. A synchronous caller is a pipeline of depth one; rounds
-of tasks, sliding windows and threads need no rules of their own.
+A task of a few milliseconds would spend a third of its time passing through the node, which wakes
+twice for it. A client therefore leases idle workers (brokers/scheduling/worker_leases.py is the
+node's side). There is one policy: short tasks are pipelined to the leased worker with the least
+queued time, up to a bound, and the rest goes to the node. A synchronous caller is a pipeline of
+depth one; rounds of tasks, sliding windows and threads need no rules of their own.
 
 - Admission. Tasks use leases if the node's workers could finish all pending tasks of their function
   within the bound, by the durations that workers have reported. An idle lease also takes any single
   task. Full batches go to the node, whose cost per batch they amortize.
-- Acquisition. A batch that finds no idle lease requests another and waits for the node's answer: in
+- Acquisition. A batch that finds no idle lease requests another and waits for the node's reply: in
   the queue it would take the very worker that it asks for. Refusals cause exponential backoff.
-- Release. A lease is returned if it is idle, if the node revokes it (after a turn, so that
-  competing submitters alternate), or if this process gives the node work for several workers.
+- Release. A lease is returned if it is idle, if the node revokes it, or if this process gives the
+  node work for several workers. A revoked lease lasts until the end of a *turn* (LEASE_TURN_S), so
+  that competing submitters alternate without two more messages for every task.
 
-A worker that is stuck in a long task requeues what waits behind it (actors/tasks/requeue.py), so a
-wrong estimate delays other tasks by milliseconds and cannot deadlock them.
+Only drivers and actors pipeline, because a task's siblings need the same workers. In a cluster the
+bound is lower, because other nodes can help with a larger backlog.
+
+The submitter takes references to stored arguments on the worker's behalf (TRANSFER_REFS), so the
+worker needs no request before it starts.
+
+A worker that is stuck in a long task requeues the tasks after it (actors/tasks/requeue.py), so a
+wrong estimate delays other tasks by milliseconds and cannot deadlock them. If a leased worker dies,
+it is unknown which of its queued tasks had started, and all are retried. A task with max_retries=0
+or several returns therefore takes only an idle lease.
 
 This is a state machine without I/O. All methods need the session's lock.
 """
@@ -43,23 +54,23 @@ if TYPE_CHECKING:
     from .reference_counter import Key, References
 
 _BACKOFF_MIN, _BACKOFF_MAX = 2, 256
-"""Submissions between a refusal and the next request."""
+"""The number of submissions between a refusal and the next request."""
 _FORK_AFTER_BACKOFF = 32
-"""The node forks workers only for its queue. After so many refusals it gets the work for once."""
+"""The node forks workers only for its own queue, so at this backoff it gets the tasks once."""
 
 
 class Lease:
     """A worker that this process may send tasks to."""
 
-    def __init__(self, worker: ProcessId, shape: Shape) -> None:
+    def __init__(self, worker: ProcessId, scheduling_key: Shape) -> None:
         self.worker = worker
-        self.shape = shape
+        self.shape = scheduling_key
         self.batches: dict[int, TaskBatch] = {}
         """The batches in flight by their first number, in order."""
         self.is_stalled = False
         """The worker has requeued tasks: it takes no more until the running one has finished."""
         self.is_revoked = False
-        """Others wait for the worker, so the lease lasts until the end of the turn."""
+        """Other work waits for the worker, so the lease lasts only until the end of the turn."""
         self.is_draining = False
         """The lease takes no more tasks and is returned after the last one."""
         self.was_used = True
@@ -82,8 +93,6 @@ class WorkerLeases:
     """The leases of one process.
 
     Args:
-        outbox: of the session.
-        references: of the process.
         batches: all pending batches, by their first number.
         enqueue: sends items of a batch to the node.
     """
@@ -102,7 +111,7 @@ class WorkerLeases:
         self.held: dict[ProcessId, Lease] = {}
         self.requested: dict[Shape, None] = {}
         self.waiting: dict[int, TaskBatch] = {}
-        """The batches that wait for the answer to a request, in order."""
+        """The batches that wait for the reply to a lease request, in order."""
         self.turn_runs = False
         """A lease is revoked: the I/O layer must call end_turn() after LEASE_TURN_S."""
         self.capacity: Mapping[str, int] = {}
@@ -112,7 +121,7 @@ class WorkerLeases:
         self.took_refs: Callable[[TaskBatch], None] = lambda _batch: None
         """Records the lineage of tasks that take references, which the node does not see."""
         self._pause = self._backoff = _BACKOFF_MIN
-        """So many admitted submissions pass before the next request."""
+        """The number of admitted submissions that must pass before the next request."""
         self._revoked_early: set[ProcessId] = set()
         self._declined: ProcessId | None = None
         """The worker of the last grant, if that was returned unused."""
@@ -121,8 +130,8 @@ class WorkerLeases:
 
     def plan(self, task_class: TaskClass, count: int) -> list[int]:
         """Return the sizes of the batches for submit(), or nothing if the tasks go to the node."""
-        shape = task_class.shape
-        if count == 1 and self._idle(shape) is not None:
+        scheduling_key = task_class.shape
+        if count == 1 and self._idle(scheduling_key) is not None:
             return [1]
         parts = self._admit(task_class, count)
         if not parts:
@@ -131,7 +140,7 @@ class WorkerLeases:
             return []
         if self._pause:
             self._pause -= 1
-            if not (self._usable(shape) or shape in self.requested):
+            if not (self._usable(scheduling_key) or scheduling_key in self.requested):
                 return []
         size, longer = divmod(count, parts)
         return [size + 1] * longer + [size] * (parts - longer)
@@ -179,21 +188,25 @@ class WorkerLeases:
         self._run_on(lease, batch)
 
     def bypassed(self, task_class: TaskClass, count: int) -> None:
-        """Tasks go to the node. If they are worth several workers, return all leases.
+        """Return all leases if the tasks that go to the node are worth several workers.
 
         The node would not revoke them if it had given all of the tasks to one other worker.
         """
         if count >= BATCH_TASKS or (count > 1 and count * task_class.each_us > LEASED_TASK_US / 4):
             self._release_all()
 
-    def _idle(self, shape: Shape) -> Lease | None:
+    def _idle(self, scheduling_key: Shape) -> Lease | None:
         for lease in self.held.values():
-            if not lease.batches and lease.shape == shape and not lease.is_draining:
+            if not lease.batches and lease.shape == scheduling_key and not lease.is_draining:
                 return lease
         return None
 
-    def _usable(self, shape: Shape) -> list[Lease]:
-        return [each for each in self.held.values() if each.shape == shape and not each.is_draining]
+    def _usable(self, scheduling_key: Shape) -> list[Lease]:
+        return [
+            each
+            for each in self.held.values()
+            if each.shape == scheduling_key and not each.is_draining
+        ]
 
     def _request(self, task_class: TaskClass, leases: list[Lease]) -> bool:
         """Request another lease if that is worthwhile; return whether a request is pending."""
@@ -220,17 +233,17 @@ class WorkerLeases:
         if task_class.number not in lease.known_classes:
             spec = task_class.spec
             steps.append(partial(lease.known_classes.add, task_class.number))
-        held: list[list[bytes]] = []
+        transferred: list[list[bytes]] = []
         if batch.keep:
             self.took_refs(batch)
             refs: list[Any] = batch.keep
-            keys = {ref.key for kept in refs for ref in kept}
-            held, told = references.transfer(lease.worker, keys - lease.transferred)
+            keys = {ref.key for task_refs in refs for ref in task_refs}
+            transferred, notify_node = references.transfer(lease.worker, keys - lease.transferred)
             lease.transferred = keys
-            steps += told
+            steps += notify_node
         header = packb((
             PROTOCOL_VERSION, messages.RUN, 1, references.process, task_class.number, spec,
-            batch.first, batch.count, 0, batch.count, batch.mode, (), held,
+            batch.first, batch.count, 0, batch.count, batch.mode, (), transferred,
         ))  # fmt: skip
         row = (lease.worker, header, (batch.payload,))
         at_once(partial(self._outbox.messages.append, row), *steps)
@@ -238,7 +251,7 @@ class WorkerLeases:
     # -- events ----------------------------------------------------------------------------------
 
     def finished(self, batch: TaskBatch) -> None:
-        """A batch has all its outcomes, or has left its worker."""
+        """Remove a batch that has all its outcomes or has left its worker."""
         self.waiting.pop(batch.first, None)
         lease = self.held.get(batch.target or b"")
         if lease is not None:
@@ -251,26 +264,26 @@ class WorkerLeases:
                 self._submit_waiting()
 
     def stalled(self, worker: ProcessId) -> None:
-        """A worker has requeued tasks behind a long one. The node needs the idle workers now."""
+        """Pause a worker that has requeued tasks, and free the idle workers for them."""
         for lease in list(self.held.values()):
             if lease.worker == worker:
                 lease.is_stalled = True
             elif not lease.batches:
                 self._release(lease)
 
-    def granted(self, shape: Shape, worker: ProcessId | None, *, is_revoked: bool) -> None:
-        """LEASED: the node has granted a worker, or refused with None."""
-        if worker and worker == self._declined and shape not in self.requested:
+    def granted(self, scheduling_key: Shape, worker: ProcessId | None, *, is_revoked: bool) -> None:
+        """Handle LEASED: the node has granted a worker, or refused with None."""
+        if worker and worker == self._declined and scheduling_key not in self.requested:
             return  # An exception interrupted this message after the lease was returned.
         self._declined = None
-        self.requested.pop(shape, None)
+        self.requested.pop(scheduling_key, None)
         if worker is None:
             self._pause = self._backoff
             self._backoff = min(2 * self._backoff, _BACKOFF_MAX)
             if self._pause == _FORK_AFTER_BACKOFF:
                 self._release_all()
         else:
-            lease = self.held.setdefault(worker, Lease(worker, shape))
+            lease = self.held.setdefault(worker, Lease(worker, scheduling_key))
             self._backoff = _BACKOFF_MIN
             if is_revoked or worker in self._revoked_early:
                 lease.is_revoked = self.turn_runs = True
@@ -287,14 +300,15 @@ class WorkerLeases:
             self.submit(batch)
 
     def revoked(self, worker: ProcessId, *, busy: bool) -> None:
-        """RECALL: return a lease at once, or after a turn if this process is `busy` submitting."""
+        """Handle REVOKE_LEASE: return the lease now, or after a turn if this process is `busy`."""
         lease = self.held.get(worker)
         if lease is None:
-            # RECALL uses another channel than LEASED and may overtake it, and is sent only once. If
-            # it has crossed our UNLEASE instead, one later lease is cut short, which is harmless.
+            # REVOKE_LEASE is sent only once, on another channel than LEASED, and may overtake it.
+            # If it has crossed a RETURN_LEASE instead, one later lease ends early, which is
+            # harmless.
             self._revoked_early.add(worker)
         elif not lease.batches and (self._batches or not busy):
-            self._release(lease)  # Our own queued tasks may be waiting for this very worker.
+            self._release(lease)  # This process's queued tasks may be waiting for this very worker.
         else:
             lease.is_revoked = self.turn_runs = True
 
@@ -352,7 +366,7 @@ class WorkerLeases:
                 assert self._batches.get(first) is batch, "a finished batch is still in flight"
                 assert batch.target == worker, "a lease has the batch of another worker"
         for first, batch in self.waiting.items():
-            shape = batch.task_class.shape
+            scheduling_key = batch.task_class.shape
             assert self._batches.get(first) is batch, "a finished batch still waits"
-            assert shape in self.requested, "a batch waits without a request"
-            assert self._idle(shape) is None, "a batch waits beside an idle lease"
+            assert scheduling_key in self.requested, "a batch waits without a request"
+            assert self._idle(scheduling_key) is None, "a batch waits beside an idle lease"
