@@ -1,46 +1,77 @@
-"""zray: a distributed runtime for Python on ZeroMQ.
+"""zray: a distributed runtime for Python, with Ray's API, built on ZeroMQ.
 
-What    The public names, imported when first used, so that `import zray` costs little.
-            _global_state            init, shutdown; the runtime of this process
-            api                get, put, wait, kill, cancel, get_actor
-            _decorators  @remote and @method
-            remote_function    functions whose calls are tasks
-            actor              actor classes, handles, the base class Actor
-            refs               ObjectRef, generators of refs, the refs of a map
-            logging_config     how a program and its tasks log
-            context            get_runtime_context(), fencing_token(): what runs here
-            state, _timeline, util/explanations  what a node says of itself; timeline(); what
-            something waits for
-            errors             every exception; exceptions has them under Ray's names
-            _exception_fields   a user's exception taken apart and put together again
-            signatures         (.pyi) what type checkers see
-            _records            classes for plain data
-            _delegation         tasks that act for a driver connected by zray://
-            _syscalls          system calls that a Python build may lack
-            dag                graphs of calls that run later: f.bind()
-            _method_signature   what the methods of an actor take
-            _dynamic_returns    one ref for all that a generator yields
-            cloudpickle, cluster_utils, runtime_env: modules that Ray's programs import
-            _ray_ids         ids as objects, for Ray's programs
-            job_config         JobConfig, for Ray's programs
-            runtime_context, types: where Ray's programs import some names from
-            _import_hooks           why a module of Ray is not here
-            internal, experimental: free(), and progress bars of many processes
-            testing, pytest_plugin: several nodes on one machine, and a fixture of them
-            util/              pools, queues, waiting, serializers
-            options/           of tasks, actors and methods
-            client/            a process of users' code, as its node sees it; session/: its machine
-            embedding/         zray in a program that has a loop of its own
-            launch/            nodes as processes, settings, addresses
-            cli/               zray-node
-            dashboard/              what runs, in a browser
-            demo/              the demonstration, a user's program: `python -m zray.demo`
-            launchers/         files that start clusters: ssh, Slurm, Kubernetes, systemd
-            gateway/           clients in any language call actors
-            host/, interrupts/    this machine; what holds although a handler comes between
-            net/, protocol/, serialization/, store/: sockets, messages, pickles, shared memory
-            brokers/, actors/  the node's processes and the workers', seen through links
-Never   imports zmq, numpy or cloudpickle itself.
+Decorate a function or a class with ``@zray.remote``. Calling ``.remote()`` on it then runs a task
+or creates an actor in another process, and ``zray.get()`` waits for a result:
+
+    @zray.remote
+    def square(x):
+        return x * x
+
+    zray.get([square.remote(i) for i in range(4)])  # [0, 1, 4, 9]
+
+The first call starts a local node, unless ``zray.init()`` has connected to a cluster. The public
+names are imported on first use, so ``import zray`` does not load zmq, numpy or cloudpickle.
+
+Public API:
+    api.py                get(), put(), wait(), cancel(), kill() and get_actor()
+    remote_function.py    remote functions
+    actor.py              actor classes, actor handles and the Actor base class
+    refs.py               ObjectRef and ObjectRefGenerator
+    context.py            get_runtime_context() and fencing_token()
+    state.py              nodes(), cluster_resources() and other queries about the cluster
+    errors.py             the exception hierarchy
+    logging_config.py     logging configuration for a whole job
+    dag.py                lazy task graphs, built with bind()
+    testing.py            multi-node clusters on one machine, for tests
+    pytest_plugin.py      the zray_cluster fixture
+    signatures.pyi        the API as type checkers see it
+    util/                 pools, queues, placement groups, collectives and the state API
+    experimental/         object locations and distributed progress bars
+
+Ray's import paths:
+    exceptions.py         zray's exceptions under Ray's names
+    cloudpickle.py        cloudpickle with support for ObjectRefs
+    cluster_utils.py      Ray's test Cluster
+    internal.py           free()
+    job_config.py         JobConfig
+    runtime_env.py        RuntimeEnv
+    runtime_context.py    re-exports context.py
+    types.py              re-exports ObjectRef
+
+Private modules:
+    _global_state.py      init(), shutdown() and the core worker of this process
+    _decorators.py        the remote and method decorators
+    _delegation.py        tasks that act on behalf of a remote driver
+    _dynamic_returns.py   generators with num_returns="dynamic" or 1
+    _exception_fields.py  copies and formats users' exceptions
+    _import_hooks.py      redirects moved modules and explains missing Ray modules
+    _method_signature.py  checks the arguments of actor calls in the caller
+    _ray_ids.py           Ray's id classes
+    _records.py           lightweight dataclasses
+    _syscalls.py          system calls that a Python build may lack
+    _timeline.py          timeline(), an export in Chrome's trace format
+
+The runtime:
+    client/               the core worker, which connects a driver or worker to its node
+    session/              the sans-IO state machines of the core worker
+    interrupts/           safety against KeyboardInterrupt and re-entrancy
+    embedding/            runs the core worker on the program's own event loop
+    options/              parses the options of tasks, actors and methods
+    serialization/        pickles values, functions and exceptions
+    store/                the shared-memory object store and other files shared with the node
+    protocol/             message formats, ids and limits
+    net/                  sockets, transports and encryption
+    host/                 the local machine: resources, paths and files
+    brokers/              the node process: scheduler, object directory, actor manager and GCS
+    actors/               the worker process, which executes tasks and actor calls
+
+Tools:
+    cli/                  the zray-node command
+    launch/               configures, starts and finds nodes
+    launchers/            generates deployment files for ssh, Slurm, Kubernetes and systemd
+    dashboard/            the web dashboard
+    gateway/              lets clients in any language call actors
+    demo/                 a reinforcement learning demo: `python -m zray.demo`
 """
 
 from __future__ import annotations
@@ -75,18 +106,18 @@ _HOME = {
     "timeline": "zray._timeline",
 }
 _RAYS_NAMES = {"ObjectID": "ObjectRef"}
-_PYTHON_ONLY = "zray runs Python; programs in other languages call actors by `zray-node gateway`"
+_PYTHON_ONLY = "zray runs only Python; other languages can call actors through `zray-node gateway`"
 _NOT_HERE = {
     "ClientBuilder": "zray.init('zray://HOST:PORT') connects from another machine",
     "Language": _PYTHON_ONLY,
     "cross_language": _PYTHON_ONLY,
-    "autoscaler": "zray starts no machines",
+    "autoscaler": "zray does not start machines",
     "client_builder": "zray.init('zray://HOST:PORT') connects from another machine",
     "cpp_function": _PYTHON_ONLY,
     "java_actor_class": _PYTHON_ONLY,
     "java_function": _PYTHON_ONLY,
     "job_submission": "start the program itself on a node, or with zray.init('zray://HOST:PORT')",
-    "show_in_dashboard": "zray.util.state and `zray-node status` tell what runs",
+    "show_in_dashboard": "use zray.util.state or `zray-node status` to see what is running",
     "data": "zray is the core only",
     "rllib": "zray is the core only",
     "serve": "zray is the core only",
@@ -137,8 +168,8 @@ __all__ = [
 
 def __getattr__(name: str) -> Any:
     """Import a public name, or a module of zray, when it is first used."""
-    home = _HOME.get(name)
-    if home is None:
+    module_name = _HOME.get(name)
+    if module_name is None:
         if name in _NOT_HERE:
             raise AttributeError(f"module 'zray' has no {name}: {_NOT_HERE[name]}")
         try:
@@ -147,10 +178,13 @@ def __getattr__(name: str) -> Any:
             if error.name != f"zray.{name}":
                 raise
         raise AttributeError(f"module 'zray' has no attribute {name!r}")
-    module = importlib.import_module(home)
-    for each, place in _HOME.items():
-        if place == home:  # All at once: when a program ends, its __del__ can import nothing.
-            globals().setdefault(each, getattr(module, _RAYS_NAMES.get(each, each)))
+    module = importlib.import_module(module_name)
+    for public_name, defined_in in _HOME.items():
+        # Bind all names now: a __del__ cannot import at interpreter exit.
+        if defined_in == module_name:
+            globals().setdefault(
+                public_name, getattr(module, _RAYS_NAMES.get(public_name, public_name))
+            )
     return globals()[name]
 
 

@@ -1,9 +1,4 @@
-"""@remote and @method.
-
-What    remote() makes a RemoteFunction of a function and an ActorClass of a class; method() sets
-        the options of one method.
-Never   starts zray.
-"""
+"""The remote and method decorators."""
 
 from __future__ import annotations
 
@@ -18,7 +13,10 @@ from zray.remote_function import RemoteFunction
 
 
 def method(*args: Any, **options: Any) -> Any:
-    """Set options of an actor method: ``@zray.method(num_returns=2)``, or bare."""
+    """Set the default options of an actor method, as in ``@zray.method(num_returns=2)``.
+
+    Without options, ``@zray.method`` only tells type checkers that the method has ``.remote()``.
+    """
     if len(args) == 1 and callable(args[0]) and not options:
         return args[0]
     if args:
@@ -33,12 +31,13 @@ def method(*args: Any, **options: Any) -> Any:
 
 
 def remote(*args: Any, **options: Any) -> Any:
-    """Make a function's calls tasks, or a class's instances actors.
+    """Turn a function into a remote function, or a class into an actor class.
 
-    ``@zray.remote`` bare, or ``@zray.remote(num_cpus=2, ...)``; options are listed in
-    docs/reference/options.md.
+    Use it as ``@zray.remote``, or with options as ``@zray.remote(num_cpus=2)``. The options are
+    listed in docs/reference/options.md.
 
-    Raises OptionError for options that are unknown, wrong, or not honoured by this release.
+    Raises:
+        OptionError: an option is unknown, invalid, or not supported by this release.
     """
     if len(args) == 1 and not options and callable(args[0]):
         return _make(args[0], {})
@@ -54,7 +53,7 @@ def remote(*args: Any, **options: Any) -> Any:
 def _make(target: Any, options: dict[str, Any]) -> Any:
     if inspect.isclass(target):
         if issubclass(target, Actor):
-            # The class itself: it stays a type for annotations and for classes derived from it.
+            # Return the class itself, so that it remains usable in annotations and as a base class.
             actor_class(target, ActorOptions.parse(options))
             return target
         return ActorClass(target, ActorOptions.parse(options))

@@ -1,7 +1,7 @@
-"""Lets a task act for a driver that is connected by zray://.
+"""Tasks that act on behalf of a remote driver, which is connected through zray://.
 
-The node of such a driver ends with it, and its key may not write the cluster's tables. So a task on
-a node of the cluster creates its detached actors and changes its placement groups.
+The node of a remote driver exits with it, and its key may not write to the GCS. A task on a node of
+the cluster therefore creates the driver's detached actors and changes its placement groups.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 def call_on_a_node(name: str, function: Callable[..., T], *args: Any) -> T:
-    """Run a function once as a task of this name, and raise zray's own errors unwrapped."""
+    """Run `function` as a task, without retries, and raise zray's own errors unwrapped."""
     try:
         result: T = _task(name, function).remote(*args).result()
     except errors.TaskError as error:
@@ -38,7 +38,7 @@ def _task(name: str, function: Callable[..., Any]) -> RemoteFunction:
 
 
 def refs_in(*args: Any, **kwargs: Any) -> list[ObjectRef[Any]]:
-    """Return each reference to a value in these arguments once, at any depth."""
+    """Return the distinct object references in these arguments, at any depth."""
     runtime = _global_state.runtime()
     arguments = encode_arguments(runtime, args, kwargs)
     refs = {id(ref): ref for ref in (*arguments.keep, *arguments.encoded.refs)}
@@ -62,7 +62,7 @@ def adopt_refs(refs: list[ObjectRef[Any]], source: NodeId, pending: set[ObjectId
             copy = _task("copy_argument", _copy).remote(restore(ref.id), source)
             ref.key, copy.key = copy.key, ref.key
     for ref in awaited:
-        ref.exception()  # An error is the copy's value too, and is raised where that is read.
+        ref.exception()  # A failed copy raises its error later, when the actor reads it.
 
 
 def _copy(value: T, source: NodeId) -> T:

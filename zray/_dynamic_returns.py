@@ -1,7 +1,7 @@
-"""One ref of a generator: num_returns="dynamic", whose value is the refs of all, and 1.
+"""Wrappers that give a generator a single return, for num_returns="dynamic" and 1.
 
-What    What stands in the function's place in the worker, and the refs that its caller gets.
-Never   lets an item be seen before the last one is there: "streaming" does that.
+The worker runs a wrapper in place of the generator. Unlike with "streaming", the caller sees no
+item before the task has finished.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from zray.refs import ObjectRef
 
 
 class DynamicObjectRefGenerator:
-    """The refs of what a generator has yielded; where it raised, getting the last one does."""
+    """The refs of a generator's items. If the generator failed, the last ref holds the error."""
 
     def __init__(self, refs: list[ObjectRef[Any]]) -> None:
         self._refs = refs
@@ -41,25 +41,22 @@ def collect(
     *args: Any,
     **kwargs: Any,
 ) -> DynamicObjectRefGenerator:
-    """Call a generator, and return the refs of all that it yields.
+    """Run a generator to its end, and return the refs of its items.
 
     Args:
-        function: the generator.
-        failing: fail(), as a remote function.
-        retried: errors after which the task or call runs again, if it may.
-        args: of the generator.
-        kwargs: the same.
+        failing: fail() as a remote function.
+        retried: the exception types that propagate, so that the task can be retried.
     """
     refs: list[ObjectRef[Any]] = []
     runtime = _global_state.runtime()
-    produced = function(*args, **kwargs)
-    if not hasattr(produced, "__next__"):
+    generator = function(*args, **kwargs)
+    if not hasattr(generator, "__next__"):
         raise ValueError(
             'num_returns="dynamic" can only be used with generators, and this returned a'
-            f" {type(produced).__name__}"
+            f" {type(generator).__name__}"
         )
     try:
-        for item in produced:
+        for item in generator:
             refs.append(runtime.objects.put(item, partial(ObjectRef, runtime)))
     except retried:
         raise
@@ -69,21 +66,21 @@ def collect(
 
 
 def only(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Call a generator that has num_returns=1, and return the first value that it yields."""
-    produced = function(*args, **kwargs)
+    """Return the first item of a generator that has num_returns=1."""
+    generator = function(*args, **kwargs)
     try:
-        return next(produced)
+        return next(generator)
     except StopIteration:
         raise ValueError("a generator with num_returns=1 has yielded no value") from None
 
 
 async def only_of_async(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Do the same for an async generator."""
+    """Return the first item of an async generator that has num_returns=1."""
     async for value in function(*args, **kwargs):
         return value
     raise ValueError("a generator with num_returns=1 has yielded no value")
 
 
 def fail(error: Exception) -> None:
-    """Raise what a generator has raised: who gets the last ref is told."""
+    """Raise the generator's error in a task, which yields a ref that holds the error."""
     raise error

@@ -1,10 +1,10 @@
-"""Exceptions taken apart and put together again, without a call of their own code.
+"""Copies, combines and formats users' exceptions without running their constructors.
 
-What    A user's exception is its class, its args and its fields, wherever it keeps those: in its
-        __dict__, in slots, or in the C struct of a built-in ancestor. blank() and fill() make one
-        of them; __init__, which may want other arguments or have effects, does not run. mix()
-        makes one exception that is of two classes. one_line() and user_traceback() tell of one.
-Never   imports anything of zray, or pickles.
+An exception consists of its class, its args and its fields. A field can be in __dict__, in a slot,
+or in the C struct of a built-in base class. blank() and fill() rebuild an exception from these
+parts without calling __init__, which may take other arguments or have side effects.
+
+errors.py depends on this module, so it must not import anything from zray.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     import traceback
 
 _HEAP_TYPE = 1 << 9
-"""The flag of a class that was not compiled in: its __new__ may be a user's."""
+"""The flag of a class created at run time, whose __new__ may be user code."""
 _LINKS = tuple(
     vars(BaseException)[name] for name in ("__cause__", "__context__", "__suppress_context__")
 )
@@ -26,53 +26,54 @@ _PACKAGE = os.path.dirname(os.path.abspath(__file__)) + os.sep
 
 
 class Fields(NamedTuple):
-    """What an exception holds beside its class."""
+    """The state of an exception."""
 
     args: tuple[Any, ...]
     members: dict[str, Any]
-    """Of slots and of C structs."""
+    """The values of slots and C struct members."""
     attributes: dict[str, Any]
-    """Of its __dict__, notes among them."""
+    """The contents of __dict__, including notes."""
 
 
 def fields_of(error: BaseException) -> Fields:
-    """Return what an exception holds, without its traceback and what it came from."""
+    """Return the state of an exception, without its traceback, cause and context."""
     members: dict[str, Any] = {}
     cls: Any = type(error)
     for name, member in _members(cls).items():
         try:
             value = member.__get__(error)
         except AttributeError:
-            continue  # A slot that was never set.
-        if value is not None:  # As a C struct's unset members look.
+            continue  # The slot was never set.
+        if value is not None:  # An unset member of a C struct reads as None.
             members[name] = value
     return Fields(error.args, members, dict(vars(error)))
 
 
 def blank(cls: type[Any], args: tuple[Any, ...]) -> Any:
-    """Make an exception of this class that holds nothing yet, given what new_arguments() says.
+    """Create an empty exception from the result of new_arguments().
 
-    Raises TypeError where its class allows none.
+    Raises:
+        TypeError: the class cannot be instantiated in this way.
     """
-    maker: Any = cls
-    while maker.__flags__ & _HEAP_TYPE:
-        maker = maker.__base__
-    return maker.__new__(cls, *args)
+    native_base: Any = cls
+    while native_base.__flags__ & _HEAP_TYPE:
+        native_base = native_base.__base__
+    return native_base.__new__(cls, *args)
 
 
 def fill(error: Any, fields: Fields) -> None:
-    """Give a blank exception its fields. Its __setattr__ may refuse, so it is not asked."""
+    """Set the fields of a blank exception, bypassing its __setattr__, which may refuse them."""
     BaseException.args.__set__(error, fields.args)  # type: ignore[attr-defined]
     cls: Any = type(error)
-    known = _members(cls)
+    members = _members(cls)
     for name, value in fields.members.items():
-        if name in known:
-            known[name].__set__(error, value)
+        if name in members:
+            members[name].__set__(error, value)
     vars(error).update(fields.attributes)
 
 
 def new_arguments(error: BaseException) -> tuple[Any, ...]:
-    """Return what __new__ has to be given: a group can't be filled later."""
+    """Return the arguments for __new__. An exception group's members cannot be set later."""
     return (error.message, error.exceptions) if isinstance(error, BaseExceptionGroup) else ()
 
 
@@ -82,28 +83,28 @@ def link(
     context: BaseException | None,
     suppress_context: bool,
 ) -> None:
-    """Say what an exception came from."""
-    # By the base class, as a frozen dataclass lets nobody set anything.
-    for link_of, value in zip(_LINKS, (cause, context, suppress_context), strict=True):
-        link_of.__set__(error, value)
+    """Set the cause and context of an exception."""
+    # Use the base class's descriptors, because a frozen dataclass rejects all assignments.
+    for descriptor, value in zip(_LINKS, (cause, context, suppress_context), strict=True):
+        descriptor.__set__(error, value)
 
 
 @functools.lru_cache(maxsize=256)
 def _members(cls: Any) -> dict[str, Any]:
-    """Return the descriptors of what instances of a class hold outside their __dict__."""
-    found: dict[str, Any] = {}
+    """Return the descriptors of the fields that instances store outside their __dict__."""
+    members: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
         if base is BaseException or base is BaseExceptionGroup:
-            continue  # Links, and what __new__ sets.
+            continue  # link() and __new__ set these fields.
         for name, member in vars(base).items():
             if (base, name) == (AttributeError, "obj"):
-                continue  # What lacks the attribute may be a whole model: its name is enough.
+                continue  # The object that lacks the attribute may be as large as a model.
             if type(member) is MemberDescriptorType or name == "characters_written":
-                found[name] = member
-    return found
+                members[name] = member
+    return members
 
 
-# -- what other programs look for ------------------------------------------------------------------
+# -- Ray's attribute names -----------------------------------------------------------------------
 
 _RAYS_NAMES = {
     "traceback_str": "traceback_text",
@@ -115,34 +116,35 @@ _MESSAGES = ("error_msg", "error_message", "base_error_msg")
 
 
 def by_rays_name(error: BaseException, name: str) -> Any:
-    """Return a field of an error of ours under the name that Ray's error has for it."""
+    """Return a field of a zray error by the name that Ray uses for it."""
     if name in _MESSAGES:
         return str(error.args[0]) if error.args else ""
-    known = _RAYS_NAMES.get(name)
-    if known is None or known not in vars(error):
+    field_name = _RAYS_NAMES.get(name)
+    if field_name is None or field_name not in vars(error):
         raise AttributeError(f"{type(error).__name__} has no {name!r}", name=name, obj=error)
-    return vars(error)[known]
+    return vars(error)[field_name]
 
 
-# -- exceptions of two classes ---------------------------------------------------------------------
+# -- exceptions with two base classes ------------------------------------------------------------
 
 
 class _Unannounced:
-    """Comes first in a mixed class, so that no __init_subclass__ of a user's hears of it."""
+    """The first base of a mixed class. It hides that class from a user's __init_subclass__."""
 
     __slots__ = ()
 
     def __init_subclass__(cls) -> None:
-        """Neither refuse nor register."""
+        """Do not call the other bases' hooks, which may reject or register the class."""
 
 
 def mix(report: BaseException, cause: BaseException) -> Any:
-    """Make an exception that is of the report's class and of the cause's, with the fields of both.
+    """Return an exception that is an instance of both classes and has the fields of both.
 
-    Where both have a field of one name it is the cause's. The report itself is in ``task_error``.
+    The cause's field wins if both have one of the same name. The report remains available as
+    ``task_error``. If the cause's class cannot be subclassed, its nearest suitable base is used.
 
-    Where the cause's class allows no subclass it is of the nearest ancestor that does. Raises
-    TypeError where none does.
+    Raises:
+        TypeError: no base of the cause's class can be subclassed.
     """
     report_class: Any = type(report)
     base: Any = type(cause)
@@ -151,7 +153,7 @@ def mix(report: BaseException, cause: BaseException) -> Any:
             mixed = blank(_mixed_class(report_class, base), new_arguments(cause))
             break
         except TypeError:
-            base = base.__base__  # Some that are compiled are made by themselves alone.
+            base = base.__base__  # Some extension types cannot be subclassed or created here.
             if base is BaseException:
                 raise
     vars(mixed).update(vars(report))
@@ -162,14 +164,14 @@ def mix(report: BaseException, cause: BaseException) -> Any:
 
 @functools.lru_cache(maxsize=256)
 def _mixed_class(report_class: Any, cause_class: Any) -> type[Any]:
-    """Make the class "TaskError(X)".
+    """Create the class "TaskError(X)".
 
-    The cache keeps the class equal from one error to the next (`type(a) is type(b)`) and bounds
-    how many such classes live.
+    The cache gives successive errors the same class (`type(a) is type(b)`) and bounds the number of
+    such classes.
     """
 
     def read_from_cause(self: Any, name: str) -> Any:
-        # The classes of some exceptions have a __getattr__ that takes a lost field for granted.
+        # Override the cause's __getattr__, which may rely on a field that the copy lacks.
         try:
             return getattr(vars(self)["task_error"].cause, name)
         except KeyError:
@@ -189,7 +191,7 @@ def _mixed_class(report_class: Any, cause_class: Any) -> type[Any]:
 
 
 def one_line(error: BaseException) -> str:
-    """Name the type and the first line of the message, even if the error cannot be printed."""
+    """Return the type and the first line of the message, even if __str__ fails."""
     try:
         lines = str(error).splitlines()
     except Exception as broken:
@@ -198,18 +200,22 @@ def one_line(error: BaseException) -> str:
 
 
 def user_traceback(error: BaseException) -> str:
-    """Format the traceback of `error` and of its causes without the frames inside zray.
+    """Format the traceback of `error` and of its causes, without zray's own frames.
 
-    A traceback that lies wholly inside zray (arguments that fit no signature) is kept as it is.
+    A traceback that has only frames of zray, as for a signature mismatch, is kept whole.
     """
     links = _links_of(error)
     if links is None:
         try:
             return _all_told_by_python(error)
         except Exception:
-            # Python asks for fields, and a __getattr__ may take each for granted.
+            # The traceback module reads attributes, and a user's __getattr__ may fail on them.
             links = [("", error)]
-    parts = [part for how, link in reversed(links) for part in (how, _way_to(link), _end(link))]
+    parts = [
+        part
+        for separator, link in reversed(links)
+        for part in (separator, _way_to(link), _end(link))
+    ]
     return "".join(parts).rstrip()
 
 
@@ -219,10 +225,10 @@ def _all_told_by_python(error: BaseException) -> str:
     formatted = traceback.TracebackException.from_exception(error, compact=True)
     chain: list[traceback.TracebackException | None] = [formatted]
     while chain:
-        each = chain.pop()
-        if each is not None:
-            _leave_out_ours(each.stack)
-            chain += [each.__cause__, each.__context__, *(each.exceptions or ())]
+        current = chain.pop()
+        if current is not None:
+            _leave_out_ours(current.stack)
+            chain += [current.__cause__, current.__context__, *(current.exceptions or ())]
     return "".join(formatted.format()).rstrip()
 
 
@@ -232,63 +238,63 @@ _LINKS_MAX = 16
 
 
 def _links_of(error: BaseException) -> list[tuple[str, BaseException]] | None:
-    """Return an exception and those it came from, each with how it came from the next one.
+    """Return the exception chain, each exception with the line that links it to the next one.
 
-    None: Python has to find out what to print of them.
+    Return None for an exception group or a long chain, which the traceback module must format.
     """
     links: list[tuple[str, BaseException]] = []
     link: BaseException | None = error
     while link is not None:
         if len(links) == _LINKS_MAX or isinstance(link, BaseExceptionGroup):
             return None
-        origin, how = link.__cause__, _CAUSE
+        origin, separator = link.__cause__, _CAUSE
         if origin is None and not link.__suppress_context__:
-            origin, how = link.__context__, _CONTEXT
-        links.append(("" if origin is None else how, link))
+            origin, separator = link.__context__, _CONTEXT
+        links.append(("" if origin is None else separator, link))
         link = origin
     return links
 
 
 def _way_to(error: BaseException) -> str:
-    """Return the lines of a traceback that lead to where an exception was raised."""
+    """Return the formatted stack of an exception's traceback."""
     codes: list[CodeType] = []
-    place: list[int] = []
-    step = error.__traceback__
-    while step is not None:
-        codes.append(step.tb_frame.f_code)
-        place += (id(codes[-1]), step.tb_lasti)
-        step = step.tb_next
-    key = tuple(place)
-    known = _ways.get(key)
-    if known is None:
+    instructions: list[int] = []
+    tb = error.__traceback__
+    while tb is not None:
+        codes.append(tb.tb_frame.f_code)
+        instructions += (id(codes[-1]), tb.tb_lasti)
+        tb = tb.tb_next
+    key = tuple(instructions)
+    entry = _ways.get(key)
+    if entry is None:
         import traceback
 
-        # Of an exception that has no code of its own: the way is the same.
+        # Substitute a plain Exception: the stack is the same, and no user code runs.
         stack = traceback.TracebackException(Exception, Exception(), error.__traceback__).stack
         _leave_out_ours(stack)
         lines = ["Traceback (most recent call last):\n", *stack.format()] if stack else []
-        known = "".join(lines), codes
+        entry = "".join(lines), codes
         if len(codes) <= _WAY_LEN_MAX:
             if len(_ways) >= _WAYS_MAX:
                 _ways.clear()
-            _ways[key] = known
-    return known[0]
+            _ways[key] = entry
+    return entry[0]
 
 
 _SAY_MORE = (SyntaxError, ImportError, NameError, AttributeError)
-"""Python shows a place in a text, or looks at the frames for a name that was meant."""
+"""Exceptions for which Python adds a source location or a "Did you mean" suggestion."""
 
 
 def _end(error: BaseException) -> str:
-    """Return the lines of a traceback that tell of the exception itself."""
+    """Return the last lines of a traceback: the exception's type and message."""
     cls = type(error)
     if isinstance(error, _SAY_MORE) or vars(error).get("__notes__") is not None:
         try:
-            told = _told_by_python(error)
+            formatted = _told_by_python(error)
         except Exception:
-            told = ""  # As above: what it is and says is told all the same.
-        if told:
-            return told
+            formatted = ""  # A user's __getattr__ failed. Fall back to the type and message.
+        if formatted:
+            return formatted
     try:
         text = str(error)
     except Exception:
@@ -302,19 +308,20 @@ def _end(error: BaseException) -> str:
 def _told_by_python(error: BaseException) -> str:
     import traceback
 
-    way = error.__traceback__
-    last = traceback.TracebackException(type(error), error, way, limit=0, compact=True)
+    tb = error.__traceback__
+    last = traceback.TracebackException(type(error), error, tb, limit=0, compact=True)
     return "".join(last.format_exception_only())
 
 
 _WAYS_MAX = 64
 _WAY_LEN_MAX = 32
 _ways: dict[tuple[int, ...], tuple[str, list[CodeType]]] = {}
-"""The lines of tracebacks, by the instructions that they lead through: to find and mark these in
-their source takes ten times as long as all else. The code is kept, so that no other has its id."""
+"""Formatted stacks, by the instructions that they pass through. Finding and underlining those in
+the source takes ten times as long as everything else. An entry keeps its code objects alive, so
+that their ids are not reused."""
 
 
 def _leave_out_ours(stack: traceback.StackSummary) -> None:
-    users = [frame for frame in stack if not frame.filename.startswith(_PACKAGE)]
-    if users:
-        stack[:] = users
+    user_frames = [frame for frame in stack if not frame.filename.startswith(_PACKAGE)]
+    if user_frames:
+        stack[:] = user_frames

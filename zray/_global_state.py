@@ -1,8 +1,7 @@
-"""The session of this process: init(), shutdown(), and its runtime in between.
+"""init(), shutdown(), and the core worker of this process.
 
-What    One current Runtime per process; the first call that needs it starts an embedded node.
-        A worker sets its own.
-Never   imports what uses the runtime, nor zmq or numpy before they are needed.
+A process has at most one CoreWorker. In a driver, the first call that needs it calls init(); a
+worker installs its own. Imports are deferred, so that zmq and numpy load only when needed.
 """
 
 from __future__ import annotations
@@ -27,21 +26,21 @@ if TYPE_CHECKING:
 _lock = threading.RLock()
 _runtime: Runtime | None = None
 _forked: Runtime | None = None
-"""In a forked child: the session of its parent, which can't be used here."""
+"""In a forked child, the parent's core worker, which the child cannot use."""
 _node: subprocess.Popen[bytes] | None = None
 _directory: str | None = None
 _HELLO_REST_BYTES = 64 * 1024
-"""Of a greeting: what is in it beside what init() was given."""
+"""The space that the handshake needs in addition to the arguments of init()."""
 in_worker = False
 
 
 def runtime_if_ready() -> Runtime | None:
-    """Return the current runtime without starting one."""
+    """Return the core worker, or None before init()."""
     return _runtime
 
 
 def runtime() -> Runtime:
-    """Return the current runtime, starting an embedded node where there is none."""
+    """Return the core worker, calling init() if there is none."""
     current = _runtime
     if current is None:
         if _forked is not None:
@@ -55,14 +54,14 @@ def runtime() -> Runtime:
 
 
 def execution() -> Execution | None:
-    """Return what the calling thread or coroutine is part of; None where no task or call runs."""
+    """Return the task or actor call that the calling thread or coroutine runs, if any."""
     if _runtime is None or _runtime.hooks.execution is None:
         return None
     return _runtime.hooks.execution()
 
 
 def set_runtime(current: Runtime | None) -> None:
-    """Install the runtime of this process (workers, tests)."""
+    """Install the core worker of this process."""
     global _runtime
     _runtime = current
     if current is not None:
@@ -74,7 +73,7 @@ def set_runtime(current: Runtime | None) -> None:
 
 
 def _forget_in_child() -> None:
-    """After a fork, in the child: what it inherited is its parent's, the lifeline above all."""
+    """Drop the parent's session in a forked child, above all its control channel."""
     global _runtime, _forked, _node, _directory, _lock
     _lock = threading.RLock()
     if _runtime is not None:
@@ -108,7 +107,8 @@ def connect(
 ) -> Runtime:
     """Connect this process as a driver to the node in ``directory``.
 
-    Without a thread of ours the caller drives the session: see zray/embedding.
+    If ``has_thread`` is false, no I/O thread starts and the caller drives the session
+    (zray/embedding).
     """
     from zray.client.core_worker import Runtime as Runtime_
     from zray.host.node_directory import new_process, report
@@ -124,18 +124,23 @@ def connect(
     process = new_process(directory)
     if report(directory).get("role") == "gateway":
         from zray.client.gateway import GatewayRuntime as Runtime_
-    entry = shown(" ".join(getattr(sys, "argv", ()))[:500])
-    # What a program serves is for others, who would have to know the name of its job.
+    entrypoint = shown(" ".join(getattr(sys, "argv", ()))[:500])
+    # An embedding program serves other jobs, which could not guess a per-job namespace.
     namespace = namespace or (f"job-{process.hex()}" if has_thread else "default")
-    given = [namespace, env_vars or {}, sys.path]
-    text = "what init() is given (namespace, runtime_env), with sys.path,"
-    check_size(text, given, HELLO_BYTES_MAX - _HELLO_REST_BYTES, instead="put() the data instead")
-    made = Runtime_(
+    hello_fields = [namespace, env_vars or {}, sys.path]
+    description = "the data sent by init() (namespace, runtime_env and sys.path)"
+    check_size(
+        description,
+        hello_fields,
+        HELLO_BYTES_MAX - _HELLO_REST_BYTES,
+        instead="put() the data instead",
+    )
+    core_worker = Runtime_(
         directory,
         process,
         "driver",
         {
-            "entrypoint": entry,
+            "entrypoint": entrypoint,
             "namespace": namespace,
             "log": log_to_driver,
             "errors": errors_to_driver,
@@ -146,35 +151,35 @@ def connect(
         },
     )
     sys_path.begin()
-    made.job.namespace = namespace
-    made.job.env_vars = env_vars or {}
-    made.error_log.is_on = errors_to_driver
+    core_worker.job.namespace = namespace
+    core_worker.job.env_vars = env_vars or {}
+    core_worker.error_log.is_on = errors_to_driver
     from zray.client import driver_logs
     from zray.client.debug_state import install
 
-    install(made)
-    made.connection.control_handlers.update(driver_logs.driver_rules())
+    install(core_worker)
+    core_worker.connection.control_handlers.update(driver_logs.driver_rules())
     if has_thread:
-        made.start()
-    return made
+        core_worker.start()
+    return core_worker
 
 
 def _places() -> dict[str, Any]:
-    """Return where workers find this program's modules and files."""
+    """Return the import path and working directory that this program's workers should use."""
     from zray.host.paths import portable
 
     try:
-        folder = os.getcwd()
-    except FileNotFoundError:  # It was removed. Nothing can be imported from it either.
+        cwd = os.getcwd()
+    except FileNotFoundError:  # The directory was removed, so relative entries cannot work.
         absolute = [entry for entry in sys.path if os.path.isabs(entry)]
         return {"path": list(map(portable, absolute)), "cwd": None}
-    # As the interpreter reads it: "" and relative entries are below the current directory.
-    path = [portable(os.path.join(folder, entry)) for entry in sys.path]
-    return {"path": path, "cwd": portable(folder)}
+    # Like the interpreter, resolve "" and relative entries against the working directory.
+    path = [portable(os.path.join(cwd, entry)) for entry in sys.path]
+    return {"path": path, "cwd": portable(cwd)}
 
 
 class Context:
-    """What init() returns: where the node is. A context manager that shuts zray down."""
+    """The result of init(): the node's details, and a context manager that calls shutdown()."""
 
     def __init__(self, address: str, node_id: str, resources: dict[str, float]) -> None:
         self.address = address
@@ -182,14 +187,16 @@ class Context:
         self.resources = resources
         self.python_version = sys.version.split()[0]
         self.ray_version = VERSION
-        """Of zray: what Ray's programs print."""
+        """zray's version, under the name that Ray programs print."""
         self.ray_commit = ""
         self.dashboard_url = ""
-        """Ray's programs print it; `zray-node status` tells what a dashboard would."""
-        places = (name.removeprefix("node:") for name in resources if name.startswith("node:"))
-        own = next((place for place in places if place != "__internal_head__"), "127.0.0.1")
+        """Always empty. It exists because Ray programs print it."""
+        addresses = (name.removeprefix("node:") for name in resources if name.startswith("node:"))
+        ip_address = next(
+            (candidate for candidate in addresses if candidate != "__internal_head__"), "127.0.0.1"
+        )
         self.address_info = {
-            "node_ip_address": own,
+            "node_ip_address": ip_address,
             "address": address,
             "gcs_address": address,
             "node_id": node_id,
@@ -205,7 +212,7 @@ class Context:
         shutdown()
 
     def disconnect(self) -> None:
-        """Shut zray down."""
+        """Call zray.shutdown()."""
         shutdown()
 
     def __getitem__(self, key: str) -> str:
@@ -215,11 +222,11 @@ class Context:
         return key in self.address_info
 
     def keys(self) -> KeysView[str]:
-        """Return what can be looked up."""
+        """Return the keys of ``address_info``."""
         return self.address_info.keys()
 
     def get(self, key: str, default: str | None = None) -> str | None:
-        """Return what can be looked up, or else the default."""
+        """Return an entry of ``address_info``, or the default."""
         return self.address_info.get(key, default)
 
     def __repr__(self) -> str:
@@ -246,40 +253,39 @@ def init(
     _temp_dir: str | None = None,
     **others: Any,
 ) -> Context:
-    """Connect to a node, or start one inside this program's life.
+    """Connect to a running node, or start an embedded node that exits with this program.
 
-    What is not given here comes from ZRAY_* variables, then from files: see configure.md.
+    Omitted settings come from ZRAY_* variables, then from files (docs/how-to/configure.md).
 
     Args:
-        address: "zray://HOST:PORT" is the cluster of the node there; "local" starts an embedded
-            node that ends with this process; "auto" is the last one that ``zray-node start`` has
-            started and that runs; else a node's directory. None is "auto" where such a node runs
-            and nothing of a node is given here, such as num_cpus; else it is "local".
-        num_cpus: CPUs the node offers; None: what the cgroup and affinity allow.
-        num_gpus: GPUs the node offers; None: those found.
-        memory: bytes offered as resource "memory"; None: what the cgroup allows.
-        resources: custom resources, name to amount.
-        object_store_memory: bytes of shared memory for objects; None: 30 % of memory.
-        namespace: where this driver's named actors live; None: one of its own.
-        ignore_reinit_error: a second init() returns the first one's context.
-        log_to_driver: print what workers print; None: yes.
-        errors_to_driver: print errors nobody asked for, and waits that can't end; None: yes.
-        spill_directory: where objects go when the store is full; None: the node's directory.
-        runtime_env: what tasks and actors have around them: see docs/how-to/environments.md.
-        logging_level: level of the logger "zray" in this process; INFO tells what was chosen.
-        labels: what the embedded node is called by, name to value.
-        keys: folder of the keys for zray://; None: ~/.zray/cluster; "none": it has no keys.
-        _temp_dir: folder for the node's directory; a short path, since sockets lie in it.
-        others: driver_host, driver_port, driver_bulk_port and driver_advertise, how nodes reach a
-            driver at zray://; lineage_bytes and lineage_copies of a node started here; a
-            logging_config and a job_config; options of Ray's init() that ask for nothing.
+        address: "local" starts an embedded node. "auto" finds the newest node of `zray-node start`.
+            "zray://HOST:PORT" reaches a remote cluster. Any other string is a node's directory. The
+            default is "auto" if such a node runs and no node setting is passed, else "local".
+        num_cpus: the node's number of CPUs. The default follows the cgroup and the CPU affinity.
+        num_gpus: the node's number of GPUs. They are detected by default.
+        memory: the node's "memory" resource in bytes. The default follows the cgroup.
+        resources: the node's custom resources, as a mapping from name to amount.
+        object_store_memory: the size of the object store in bytes. The default is 30 % of memory.
+        namespace: the namespace of this job's named actors. By default the job gets its own.
+        ignore_reinit_error: if true, a second init() returns the existing context.
+        log_to_driver: whether to print the output of workers. The default is true.
+        errors_to_driver: whether to print unhandled errors and endless waits. The default is true.
+        spill_directory: the directory for spilled objects. The default is the node's directory.
+        runtime_env: the default environment of tasks and actors (docs/how-to/environments.md).
+        logging_level: the level of this process's "zray" logger. INFO shows which node is used.
+        labels: the embedded node's labels, as a mapping from name to value.
+        keys: the key directory for zray://, or "none" for no keys. The default is ~/.zray/cluster.
+        _temp_dir: the parent of the node's directory. Keep it short: it holds Unix sockets.
+        others: logging_config and job_config; lineage_bytes and lineage_copies for an embedded
+            node; driver_host, driver_port, driver_bulk_port and driver_advertise, by which nodes
+            reach a zray:// driver; and Ray's other options, if their values have no effect.
 
     Raises:
-        OptionError: an option that zray does not honour.
-        NodeStartError: none at the address, or it does not come up, or lets this driver in.
-        SecurityError: there are no keys, or others can read them.
+        OptionError: an option is invalid or not supported, or this process is already connected.
+        NodeStartError: there is no node at the address, or it fails to start or rejects the driver.
+        SecurityError: the keys are missing, or other users can read them.
     """
-    of_node = {
+    node_args = {
         "num_cpus": num_cpus,
         "num_gpus": num_gpus,
         "memory": memory,
@@ -288,20 +294,20 @@ def init(
         "spill_directory": spill_directory,
         "labels": labels,
     }
-    of_driver = {"address": address, "namespace": namespace, "log_to_driver": log_to_driver}
+    driver_args = {"address": address, "namespace": namespace, "log_to_driver": log_to_driver}
     with _lock:
         if not _has_living_session():
-            of_driver |= {"keys": keys, "errors_to_driver": errors_to_driver}
-            return _init(of_node, of_driver, runtime_env, logging_level, _temp_dir, others)
+            driver_args |= {"keys": keys, "errors_to_driver": errors_to_driver}
+            return _init(node_args, driver_args, runtime_env, logging_level, _temp_dir, others)
         if ignore_reinit_error or in_worker:
             return _context()
     raise _was_called_before()
 
 
 def _has_living_session() -> bool:
-    """Return whether there is one; of one whose node has died no thread, file or folder stays.
+    """Return whether this process has a usable session, and clean up one whose node has died.
 
-    Who waits in it is to hear of that death, though we may be the first to notice.
+    The death is recorded first, so that threads waiting in the old session get NodeDiedError.
     """
     if _runtime is not None and not in_worker and not _node_lives(_runtime):
         _runtime.connection.node_died = _runtime.connection.node_died or "its process ended"
@@ -310,7 +316,7 @@ def _has_living_session() -> bool:
 
 
 def _node_lives(current: Runtime) -> bool:
-    """Return whether a session's node is there, though nobody may have noticed its end yet."""
+    """Return whether the node is running, even if the connection has not yet noticed its exit."""
     if not is_initialized() or (_node is not None and _node.poll() is not None):
         return False
     from zray.launch import nodes
@@ -327,11 +333,11 @@ def _was_called_before() -> errors.SessionExistsError:
 
 
 def _init(
-    of_node: dict[str, Any],
-    of_driver: dict[str, Any],
+    node_settings: dict[str, Any],
+    driver_settings: dict[str, Any],
     runtime_env: dict[str, Any] | None,
     logging_level: int | str | None,
-    base: str | None,
+    temp_dir: str | None,
     others: dict[str, Any],
 ) -> Context:
     global _forked
@@ -341,78 +347,78 @@ def _init(
     from zray.protocol.runtime_env import LOGGING
 
     others = config.as_named_here(others)
-    runtime_env, namespace = config.of_job(others, runtime_env, of_driver["namespace"])
-    of_driver["namespace"] = namespace
-    logs_as = others.pop("logging_config", None)
-    # False from zray.embed(), whose caller drives the session and ends it.
+    runtime_env, namespace = config.of_job(others, runtime_env, driver_settings["namespace"])
+    driver_settings["namespace"] = namespace
+    logging_config = others.pop("logging_config", None)
+    # zray.embed() passes False: its caller drives the session and closes it.
     has_thread = others.pop("_has_thread", True)
     preflight.prepare(threads=has_thread)
-    of_node |= {name: others.pop(name) for name in config.NODE_SETTINGS if name in others}
-    of_driver |= {name: others.pop(name, None) for name in config.OF_DRIVER_ELSEWHERE}
+    node_settings |= {name: others.pop(name) for name in config.NODE_SETTINGS if name in others}
+    driver_settings |= {name: others.pop(name, None) for name in config.OF_DRIVER_ELSEWHERE}
     config.refuse_unsupported(others)
-    around = config.session_env(runtime_env)
-    settings = config.resolve({**of_driver, **of_node})
+    job_env = config.session_env(runtime_env)
+    settings = config.resolve({**driver_settings, **node_settings})
     log = logging.getLogger("zray")
     if logging_level is not None:
         log.setLevel(logging_level)
-    if logs_as is not None:
-        around = {**around, LOGGING: logs_as.apply()}
+    if logging_config is not None:
+        job_env = {**job_env, LOGGING: logging_config.apply()}
     _forked = None
-    place = discovery.find(settings, {**of_node, "_temp_dir": base})
-    log.info("this driver uses %s", place.why)
-    where = place.directory or _start_node(place.settings, base)
+    choice = discovery.find(settings, {**node_settings, "_temp_dir": temp_dir})
+    log.info("this driver uses %s", choice.why)
+    directory = choice.directory or _start_node(choice.settings, temp_dir)
     try:
         with preflight.refusals_told():
-            made = connect(
-                where,
+            core_worker = connect(
+                directory,
                 namespace=settings.values.get("namespace"),
                 log_to_driver=settings.values.get("log_to_driver", True),
                 errors_to_driver=settings.values.get("errors_to_driver", True),
-                env_vars=around.get("env_vars"),
+                env_vars=job_env.get("env_vars"),
                 has_thread=has_thread,
             )
     except BaseException:
         if _node is not None:
-            _node.terminate()  # It waits for a driver that does not come.
+            _node.terminate()  # The node would keep waiting for its driver.
         _end_node()
         raise
-    set_runtime(made)
-    if around.keys() - {"env_vars"}:
-        _send(made, around)
+    set_runtime(core_worker)
+    if job_env.keys() - {"env_vars"}:
+        _send(core_worker, job_env)
     if has_thread:
         atexit.register(_program_ends)
     return _context()
 
 
-def _send(made: Runtime, around: dict[str, Any]) -> None:
-    """Send what tasks and actors are to have around them; end the session where that fails."""
+def _send(core_worker: Runtime, job_env: dict[str, Any]) -> None:
+    """Upload the job's runtime_env, and shut down if that fails."""
     from zray.client.runtime_env import variables_of
 
     try:
-        made.job.env_vars = variables_of(made, around)
+        core_worker.job.env_vars = variables_of(core_worker, job_env)
     except BaseException:
         shutdown()
         raise
 
 
-def _start_node(settings: dict[str, Any], base: str | None) -> str:
-    """Start an embedded node; returns its directory."""
+def _start_node(settings: dict[str, Any], temp_dir: str | None) -> str:
+    """Start an embedded node and return its directory."""
     global _node, _directory
     from zray.launch import nodes
 
-    where = _directory = nodes.new_directory(base)
+    directory = _directory = nodes.new_directory(temp_dir)
     try:
-        # What connect() will import takes a third as long as the node takes to start.
+        # Import the client meanwhile, which takes a third as long as the node's startup.
         _node = nodes.launch_node(
-            where,
+            directory,
             {**settings, "embedded": True, "parent": os.getpid()},
             meanwhile=lambda: importlib.import_module("zray.client.core_worker"),
         )
     except BaseException:
-        shutil.rmtree(where, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
         _directory = None
         raise
-    return where
+    return directory
 
 
 def _context() -> Context:
@@ -426,26 +432,30 @@ def _context() -> Context:
 def _program_ends() -> None:
     from zray.client import thread_futures
 
-    if not hasattr(sys, "ps1"):  # At a prompt the last error need not be the end of anything.
+    if not hasattr(sys, "ps1"):  # At an interactive prompt, the last error did not end the program.
         _note_failure(getattr(sys, "last_value", None))
         if _runtime is not None and not _runtime.job.failed:
-            _runtime.job.failed = None  # After sys.exit() only its status tells.
+            # Unknown: after sys.exit(), only the exit status shows a failure.
+            _runtime.job.failed = None
     thread_futures.program_ends()
     shutdown()
 
 
 def _note_failure(error: BaseException | None) -> None:
-    """Have the list of jobs say that this program has failed, if it ends with this error."""
+    """Mark the job as failed if the program is exiting with this error."""
     if _runtime is not None and error is not None:
         _runtime.job.failed = not isinstance(error, SystemExit) or error.code not in (None, 0)
 
 
 def shutdown() -> None:
-    """Disconnect; end the embedded node and all its processes. Safe to call twice."""
+    """Disconnect from the node. An embedded node is stopped, with all its processes.
+
+    It is safe to call this function more than once.
+    """
     with _lock:
         current = _runtime
         if current is not None and is_initialized():
-            current.deferred.finish()  # Later these calls would begin a session of their own.
+            current.deferred.finish()  # Run after shutdown, these calls would start a new session.
         set_runtime(None)
         if current is not None:
             current.close(node_ends=_node is not None)
@@ -461,7 +471,7 @@ def _end_node() -> None:
     process, directory = _node, _directory
     _node, _directory = None, None
     if process is not None:
-        # The node ends by itself when its driver's lifeline closes.
+        # The node exits by itself when its driver's control channel closes.
         try:
             process.wait(5.0)
         except subprocess.TimeoutExpired:

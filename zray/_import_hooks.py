@@ -65,15 +65,15 @@ def install() -> None:
     sys.meta_path.append(_Finder())
 
 
-def as_package(name: str, *below: str) -> None:
-    """Let a module be found under more names: ``from zray.dag.input_node import InputNode``.
+def as_package(name: str, *submodules: str) -> None:
+    """Make a module importable as its own submodules, as in ``zray.dag.input_node``.
 
     Args:
-        name: of the module, which calls this itself.
-        below: names of the modules that Ray's programs import below it.
+        name: the name of the calling module.
+        submodules: the submodules that Ray has under that name.
     """
     module = sys.modules[name]
-    module.__path__ = []  # So Python looks for modules below it at all.
-    for each in below:
-        sys.modules[f"{name}.{each}"] = module
-        setattr(module, each, module)
+    module.__path__ = []  # Python looks for submodules only in packages.
+    for submodule in submodules:
+        sys.modules[f"{name}.{submodule}"] = module
+        setattr(module, submodule, module)

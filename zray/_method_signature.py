@@ -1,7 +1,7 @@
-"""Which arguments an actor's method takes, as its handles carry it to every process.
+"""Compact signatures of actor methods, which let a caller check its arguments locally.
 
-What    A text for each method: "a b= *args c -d **rest"; and the check of one call against it.
-Never   knows the values: a wrong type is found where the method runs.
+An actor handle carries one string per method, such as "/a b= *args -c **rest". "/" marks a
+positional-only parameter, "-" a keyword-only one and "=" a default. Types are not checked.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 from zray.serialization.annotations import signature_of
 
 ANY = "*_ **__"
-"""Takes anything, as far as one can tell."""
+"""The signature of a method that cannot be inspected."""
 _KINDS = (
     ("**", inspect.Parameter.VAR_KEYWORD),
     ("*", inspect.Parameter.VAR_POSITIONAL),
@@ -27,22 +27,26 @@ _KINDS = (
 
 
 def parameters_of(cls: type, name: str) -> str:
-    """Return the parameters of a method, without self.
+    """Return the compact signature of a method, without self.
 
-    A decorator's own are read, not those of the method below it: it may add some or take some away.
+    For a decorated method this is the wrapper's signature, which may add or remove parameters.
     """
     static = inspect.getattr_static(cls, name)
     function: Callable[..., Any] = getattr(cls, name)
     if not isinstance(static, (FunctionType, staticmethod, classmethod)):
         return ANY
     try:
-        found = signature_of(function, follow_wrapped=False).parameters.values()
+        declared = signature_of(function, follow_wrapped=False).parameters.values()
     except (TypeError, ValueError):
         return ANY
-    own = list(found)
-    if isinstance(static, FunctionType) and own and own[0].kind is not own[0].VAR_POSITIONAL:
-        del own[0]  # self
-    return " ".join(map(_text_of, own))
+    parameters = list(declared)
+    if (
+        isinstance(static, FunctionType)
+        and parameters
+        and parameters[0].kind is not parameters[0].VAR_POSITIONAL
+    ):
+        del parameters[0]  # self
+    return " ".join(map(_text_of, parameters))
 
 
 def _text_of(parameter: inspect.Parameter) -> str:
@@ -52,44 +56,42 @@ def _text_of(parameter: inspect.Parameter) -> str:
 
 @lru_cache(maxsize=1024)
 def _signature(parameters: str) -> inspect.Signature:
-    made = []
+    parsed = []
     for part in parameters.split():
-        prefix, kind = next(each for each in _KINDS if part.startswith(each[0]))
+        prefix, kind = next(entry for entry in _KINDS if part.startswith(entry[0]))
         name, default, _ = part[len(prefix) :].partition("=")
-        made.append(inspect.Parameter(name, kind, default=None if default else inspect._empty))
-    return inspect.Signature(made)
+        parsed.append(inspect.Parameter(name, kind, default=None if default else inspect._empty))
+    return inspect.Signature(parsed)
 
 
 def fitting(parameters: Iterable[inspect.Parameter]) -> tuple[float, float]:
-    """Return how many positional arguments fit: a check of 50 ns, before bind() of 5 us.
+    """Return the minimum and maximum number of positional arguments.
 
-    The least is infinite where keywords are required, so that bind() says which is missing.
+    Checking this range takes 50 ns, against 5 us for Signature.bind(). The minimum is infinite if a
+    keyword is required, so that the caller falls back to bind(), which names it.
     """
-    least: float = 0  # Integers compare faster.
-    most: float = 0
-    for each in parameters:
-        if each.kind is each.VAR_POSITIONAL:
-            most = inf
-        elif each.kind is each.KEYWORD_ONLY:
-            least = inf if each.default is each.empty else least
-        elif each.kind is not each.VAR_KEYWORD:
-            least += each.default is each.empty
-            most += 1
-    return least, most
+    minimum: float = 0  # Integers compare faster.
+    maximum: float = 0
+    for parameter in parameters:
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            maximum = inf
+        elif parameter.kind is parameter.KEYWORD_ONLY:
+            minimum = inf if parameter.default is parameter.empty else minimum
+        elif parameter.kind is not parameter.VAR_KEYWORD:
+            minimum += parameter.default is parameter.empty
+            maximum += 1
+    return minimum, maximum
 
 
 @lru_cache(maxsize=1024)
 def positional_range(parameters: str) -> tuple[float, float]:
-    """Return the same of a method whose parameters have travelled."""
+    """Return the minimum and maximum number of positional arguments of a compact signature."""
     return fitting(_signature(parameters).parameters.values())
 
 
 @lru_cache(maxsize=1024)
 def check_arguments(method: str, parameters: str, count: int, *names: str) -> None:
-    """See that a method takes so many positional arguments and those names.
-
-    Raises TypeError, which says what is missing or too much.
-    """
+    """Raise TypeError unless the method accepts `count` positional arguments and these keywords."""
     try:
         _signature(parameters).bind(*[None] * count, **dict.fromkeys(names))
     except TypeError as error:

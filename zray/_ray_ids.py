@@ -1,7 +1,7 @@
-"""Ids as objects, as Ray's programs compare, print and send them.
+"""Ray's id classes.
 
-What    Each is the hexadecimal text that zray's functions return and take, with Ray's methods.
-Never   looks anything up.
+zray's functions take and return ids as hexadecimal strings. These classes are subclasses of str
+that add the methods of Ray's ids.
 """
 
 from __future__ import annotations
@@ -13,66 +13,66 @@ from zray.protocol.ids import GROUP_ID_BYTES, OBJECT_ID_BYTES, PROCESS_ID_BYTES
 
 
 class BaseID(str):
-    """An id: equal to its own hexadecimal text.
+    """An id, which compares equal to its hexadecimal string.
 
     Args:
-        value: bytes, or their hexadecimal text.
+        value: the id as bytes or as a hexadecimal string.
 
-    Raises ValueError where that is no id of this kind.
+    Raises:
+        ValueError: the value is not an id of this kind.
     """
 
     __slots__ = ()
     SIZE: ClassVar[int] = OBJECT_ID_BYTES
 
     def __new__(cls, value: str | bytes) -> Self:
-        """Check the value, and keep its text."""
         text = value if isinstance(value, str) else bytes(value).hex()
         try:
-            is_right = len(bytes.fromhex(text)) == cls.SIZE
+            is_valid = len(bytes.fromhex(text)) == cls.SIZE
         except ValueError:
-            is_right = False
-        if not is_right:
+            is_valid = False
+        if not is_valid:
             raise ValueError(
-                f"{value!r} is no {cls.__name__}: that has {cls.SIZE} bytes, or {2 * cls.SIZE}"
-                " hexadecimal digits"
+                f"{value!r} is not a {cls.__name__}, which has {cls.SIZE} bytes or"
+                f" {2 * cls.SIZE} hexadecimal digits"
             )
         return super().__new__(cls, text)
 
     @classmethod
     def from_hex(cls, text: str | bytes) -> Self:
-        """Return the id that has this hexadecimal text."""
+        """Create an id from a hexadecimal string."""
         return cls(text if isinstance(text, str) else text.decode())
 
     @classmethod
     def from_binary(cls, data: bytes) -> Self:
-        """Return the id that has these bytes."""
+        """Create an id from bytes."""
         return cls(data)
 
     @classmethod
     def from_random(cls) -> Self:
-        """Return an id that nothing has."""
+        """Return a random id."""
         return cls(os.urandom(cls.SIZE))
 
     @classmethod
     def nil(cls) -> Self:
-        """Return the id that stands for none."""
+        """Return the nil id, which refers to nothing."""
         return cls(b"\xff" * cls.SIZE)
 
     @classmethod
     def size(cls) -> int:
-        """Return how many bytes such an id has."""
+        """Return the size of this kind of id in bytes."""
         return cls.SIZE
 
     def is_nil(self) -> bool:
-        """Whether it stands for none."""
+        """Return whether this is the nil id."""
         return self == self.nil()
 
     def hex(self) -> str:
-        """Return its hexadecimal text."""
+        """Return the id as a plain hexadecimal string."""
         return str.__str__(self)
 
     def binary(self) -> bytes:
-        """Return its bytes."""
+        """Return the id as bytes."""
         return bytes.fromhex(self)
 
     def __repr__(self) -> str:
@@ -80,64 +80,64 @@ class BaseID(str):
 
 
 class ActorID(BaseID):
-    """Of an actor."""
+    """The id of an actor."""
 
     __slots__ = ()
 
 
 class TaskID(BaseID):
-    """Of a task or a call of an actor."""
+    """The id of a task or actor call."""
 
     __slots__ = ()
 
 
 class UniqueID(BaseID):
-    """Of anything."""
+    """A general-purpose id."""
 
     __slots__ = ()
 
 
 class PlacementGroupID(BaseID):
-    """Of a placement group."""
+    """The id of a placement group."""
 
     __slots__ = ()
     SIZE = GROUP_ID_BYTES
 
 
 class NodeID(BaseID):
-    """Of a node."""
+    """The id of a node."""
 
     __slots__ = ()
     SIZE = PROCESS_ID_BYTES
 
 
 class WorkerID(BaseID):
-    """Of a process."""
+    """The id of a worker or driver process."""
 
     __slots__ = ()
     SIZE = PROCESS_ID_BYTES
 
 
 class ClusterID(BaseID):
-    """Of a cluster."""
+    """The id of a cluster."""
 
     __slots__ = ()
 
 
 class FunctionID(BaseID):
-    """Of a function's code."""
+    """The id of a function's code."""
 
     __slots__ = ()
 
 
 class ActorClassID(BaseID):
-    """Of a class's code."""
+    """The id of an actor class's code."""
 
     __slots__ = ()
 
 
 class JobID(BaseID):
-    """Of a job: that of its driver."""
+    """The id of a job, which is the id of its driver."""
 
     __slots__ = ()
     SIZE = PROCESS_ID_BYTES

@@ -1,9 +1,8 @@
-"""Classes for plain data, made quickly.
+"""Lightweight dataclasses that are fast to define.
 
-What    define() is dataclass(slots=True) for classes that need no more: fields, some with defaults.
-        dataclass compiles each of its methods by itself, a millisecond a class, and a node defines
-        over a hundred. Here __init__ is compiled and the others are the same functions for all.
-Never   replaces dataclass where replace(), field() or __post_init__ are wanted.
+dataclass compiles each method separately, which takes a millisecond per class, and a node defines
+more than a hundred classes. define() compiles only __init__ and shares the other methods. Use
+dataclass if you need replace(), field() or __post_init__.
 """
 
 from __future__ import annotations
@@ -15,35 +14,39 @@ T = TypeVar("T")
 
 @dataclass_transform()
 def define(cls: type[T]) -> type[T]:
-    """Make a class with these fields: equal where all are, shown with all, without a hash."""
-    made: type[T] = _made(cls, {"__hash__": None})
-    return made
+    """Create an unhashable record class, like dataclass(slots=True)."""
+    record_class: type[T] = _made(cls, {"__hash__": None})
+    return record_class
 
 
 @dataclass_transform(frozen_default=True)
 def frozen(cls: type[T]) -> type[T]:
-    """Make a record that nobody changes, as the type checker sees to: it has a hash."""
-    made: type[T] = _made(cls, {"__hash__": _hash})
-    return made
+    """Create a hashable record class. Only the type checker enforces that it is immutable."""
+    record_class: type[T] = _made(cls, {"__hash__": _hash})
+    return record_class
 
 
 def _made(cls: Any, methods: dict[str, Any]) -> Any:
     fields = tuple(cls.__annotations__)
     attributes = {name: value for name, value in vars(cls).items() if name not in _OF_CLASSES}
     defaults = {name: attributes.pop(name) for name in fields if name in attributes}
-    given = {"__repr__": _show, "__eq__": _equals, **methods}
-    given |= {"__slots__": fields, "__match_args__": fields, "__init__": _setter(fields, defaults)}
-    # Slots can't be added to a class that exists.
-    made = type(cls)(cls.__name__, cls.__bases__, {**given, **attributes})
-    made.__qualname__ = cls.__qualname__
-    return made
+    generated = {"__repr__": _show, "__eq__": _equals, **methods}
+    generated |= {
+        "__slots__": fields,
+        "__match_args__": fields,
+        "__init__": _setter(fields, defaults),
+    }
+    # Slots cannot be added to an existing class.
+    record_class = type(cls)(cls.__name__, cls.__bases__, {**generated, **attributes})
+    record_class.__qualname__ = cls.__qualname__
+    return record_class
 
 
 _OF_CLASSES = frozenset(("__dict__", "__weakref__"))
 
 
 def _setter(fields: tuple[str, ...], defaults: dict[str, Any]) -> Any:
-    """Compile __init__: setting the fields in a loop would take three times as long a record."""
+    """Compile __init__. Setting the fields in a loop would take three times as long."""
     names = [f"{name}=_{name}" if name in defaults else name for name in fields]
     steps = [f" self.{name} = {name}" for name in fields] or [" pass"]
     source = "\n".join([f"def __init__(self, {', '.join(names)}):", *steps])

@@ -1,4 +1,4 @@
-"""Actor classes, handles of actors and their methods."""
+"""Actor classes, actor handles and actor methods."""
 
 from __future__ import annotations
 
@@ -45,15 +45,15 @@ _ACTOR_CLASS = "__zray_actor_class__"
 
 _NAME_ATTEMPTS_MAX = 200
 _NAME_TIMEOUT_S = 30.0
-"""get_if_exists gives up on a name that it can neither find nor take, by whichever comes first."""
+"""get_if_exists gives up at either limit if it can neither find nor register the name."""
 _VARIANTS_MAX = 256
 
 ActorClassInheritanceException = TypeError
-"""Under this name Ray's programs catch that they have derived from an actor class."""
+"""The name under which Ray programs catch an attempt to subclass an actor class."""
 
 
 class ClassFacts:
-    """What looking at the class tells, once for all the options it is used with."""
+    """The results of inspecting an actor class, shared by all its .options() variants."""
 
     __slots__ = ("args_max", "args_min", "asynchronous", "exported", "methods")
 
@@ -62,14 +62,15 @@ class ClassFacts:
         self.exported: tuple[Runtime, bytes, list[Any]] | None = None
         self.asynchronous = False
         self.methods: dict[str, tuple[int, int | None, str, str]] = {}
-        """Returns, retries (None: the actor's), concurrency group, parameters."""
+        """Each method's number of returns, retries (None for the actor's default), concurrency
+        group and signature."""
         for name, member in inspect.getmembers(cls, callable):
             if inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member):
                 self.asynchronous = True
             if name.startswith("__") and name != "__call__":
                 continue
             if inspect.getattr_static(cls, name) is Actor.__dict__.get(name, cls):
-                continue  # remote and options, from the base class.
+                continue  # Skip remote() and options() of the Actor base class.
             parsed: MethodOptions | None = getattr(member, METHOD_OPTIONS, None)
             self.methods[name] = (
                 returns_of(parsed.num_returns if parsed else None, member),
@@ -79,18 +80,19 @@ class ClassFacts:
             )
 
     def method_specs(self, options: ActorOptions) -> dict[str, MethodSpec]:
-        """Return the spec of each method."""
         return {
-            name: MethodSpec(returns, options.max_task_retries if own is None else own, *rest)
-            for name, (returns, own, *rest) in self.methods.items()
+            name: MethodSpec(
+                returns, options.max_task_retries if retries is None else retries, *rest
+            )
+            for name, (returns, retries, *rest) in self.methods.items()
         }
 
 
 class ActorClass(CalledWithOptions):
-    """A class whose instances are actors. Made by @zray.remote.
+    """A class whose instances are actors, created by ``@zray.remote``.
 
-    What the class itself has, constants, static and class methods, is had by this name as well: in
-    the driver, and in the class's own methods, where the name means this object too.
+    The constants, static methods and class methods of the original class remain available through
+    this object, both in the driver and in the class's own methods.
     """
 
     __class_getitem__: Any = classmethod(GenericAlias)
@@ -102,15 +104,15 @@ class ActorClass(CalledWithOptions):
             self._facts = facts
         if options.recovery in JOURNALED and (facts or ClassFacts(cls)).asynchronous:
             raise errors.OptionError(
-                f'recovery="{options.recovery}" brings back the effect of calls that ran one after'
-                f" the other, and {cls.__name__} has async methods",
+                f'recovery="{options.recovery}" replays calls one after the other, and'
+                f" {cls.__name__} has async methods",
                 option="recovery",
             )
         self._variants: dict[Any, ActorClass] = {}
         self._details: ActorSpec
         self._runtime: Runtime | None = None
         self._group: list[Any] | None = None
-        """What the runtime captured for its placement group when this was prepared."""
+        """The placement group that the job had captured when _prepare() ran."""
         self.__doc__ = cls.__doc__
         self.__name__ = cls.__name__
         self.__qualname__ = cls.__qualname__
@@ -119,12 +121,12 @@ class ActorClass(CalledWithOptions):
 
     @cached_property
     def _facts(self) -> ClassFacts:
-        """Not before they are needed: a class that names itself arrives here without methods."""
+        """Inspect the class lazily: a self-referential class has no methods yet when unpickled."""
         return ClassFacts(self._cls)
 
     def __getattr__(self, name: str) -> Any:
         cls = self.__dict__.get("_cls")
-        if cls is None:  # It is being made.
+        if cls is None:  # __init__ has not run yet.
             raise AttributeError(name)
         value = getattr(cls, name)
         if not isinstance(value, FunctionType):
@@ -134,7 +136,7 @@ class ActorClass(CalledWithOptions):
         return twin_of(value)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Set what is ours here, all else at the class: its methods may count there."""
+        """Forward other attributes to the wrapped class, whose methods may keep state there."""
         if name in _OWN_FIELDS or hasattr(ActorClass, name):
             object.__setattr__(self, name, value)
         else:
@@ -156,7 +158,7 @@ class ActorClass(CalledWithOptions):
         return issubclass(cls, self._cls)
 
     def __call__(self, *_args: Any, **_kwargs: Any) -> Any:
-        """Refuse: an instance that lives here and one that lives elsewhere must not look alike."""
+        """Raise TypeError, so that a local instance is not mistaken for an actor."""
         raise TypeError(
             f"actor class {self.__name__} cannot be instantiated directly: use"
             f" {self.__name__}.remote(...), or {self.__name__}.__wrapped__(...)"
@@ -164,34 +166,34 @@ class ActorClass(CalledWithOptions):
         )
 
     def __mro_entries__(self, bases: tuple[Any, ...]) -> tuple[type, ...]:
-        """Refuse: what would be inherited is this wrapper."""
+        """Raise TypeError, because the subclass would inherit from this wrapper."""
         raise TypeError(
             f"a class can't derive from actor class {self.__name__}: derive from the"
             " plain class and make both remote, or derive it from zray.Actor"
         )
 
     def options(self, **options: Any) -> ActorClass:
-        """Return the same class with other options (see docs/reference/options.md)."""
+        """Return a copy of this actor class with other options (see docs/reference/options.md)."""
         try:
-            # Programs write Class.options(...).remote() in loops; checking costs 20 us.
+            # Programs call Class.options(...).remote() in loops, and validation takes 20 us.
             key = tuple((name, type(value), value) for name, value in options.items())
-            made = self._variants.get(key)
-        except TypeError:  # An option that is a dict or list.
+            variant = self._variants.get(key)
+        except TypeError:  # An option is unhashable.
             return ActorClass(self._cls, self._options.merged(options), self._facts)
-        if made is None:
-            made = ActorClass(self._cls, self._options.merged(options), self._facts)
+        if variant is None:
+            variant = ActorClass(self._cls, self._options.merged(options), self._facts)
             if len(self._variants) < _VARIANTS_MAX:
-                self._variants[key] = made
-        return made
+                self._variants[key] = variant
+        return variant
 
     def remote(self, /, *args: Any, **kwargs: Any) -> ActorHandle:
-        """Create an actor; returns its handle at once.
+        """Create an actor and return its handle, without waiting for __init__.
 
         Raises:
-            TypeError: the arguments do not fit __init__.
-            NameTakenError: an actor of that name lives (unless get_if_exists).
+            TypeError: the arguments do not match the signature of __init__.
+            NameTakenError: a live actor has this name, and get_if_exists is not set.
             SerializationError: the class or an argument cannot be pickled.
-            UnschedulableError: no node could ever meet the resources asked for.
+            UnschedulableError: no node can ever provide the requested resources.
         """
         runtime = _global_state.runtime_if_ready()
         if (
@@ -208,36 +210,35 @@ class ActorClass(CalledWithOptions):
         return self._create(runtime, args, kwargs)
 
     def bind(self, /, *args: Any, **kwargs: Any) -> ClassNode:
-        """Return an actor of a graph, which its execute() makes."""
+        """Return a DAG node that creates the actor when the graph is executed."""
         from zray.dag import ClassNode
 
         return ClassNode(self.remote, args, kwargs)
 
     @property
     def __ray_metadata__(self) -> SimpleNamespace:
-        """What Ray's programs look up the plain class by; here it is also ``__wrapped__``."""
+        """The attribute through which Ray programs find the original class (``__wrapped__``)."""
         return SimpleNamespace(modified_class=self._cls, class_name=self.__name__)
 
     def _get_or_create(
         self, runtime: Runtime, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> ActorHandle:
-        """Return the living actor of the name, or a new one."""
         name, deadline = self._options.name or "", float("inf")
         for _ in range(_NAME_ATTEMPTS_MAX):
-            found = named_handle(name, self._options.namespace)
-            if found is not None:
-                return found
+            handle = named_handle(name, self._options.namespace)
+            if handle is not None:
+                return handle
             try:
                 return self._create(runtime, args, kwargs)
             except errors.NameTakenError:
-                # Another process was faster: its actor is found, unless that has ended again.
+                # Another process won the race. The next lookup finds its actor, unless it has died.
                 deadline = min(deadline, time.monotonic() + _NAME_TIMEOUT_S)
                 if time.monotonic() >= deadline:
                     break
         raise errors.ActorUnavailableError(
-            f"get_if_exists: the name {name!r} is taken, but no living actor is found under it. The"
-            " name of a lost node's actor is free when that node's lease has expired: try again"
-            " later, and look at `zray-node status`",
+            f"get_if_exists: the name {name!r} is taken, but no living actor is found under"
+            " it. If the actor's node was lost, the name is freed when that node's lease"
+            " expires: try again later, and check `zray-node status`",
             reason="its name is taken",
         )
 
@@ -250,14 +251,14 @@ class ActorClass(CalledWithOptions):
         assert facts.exported is not None
         _runtime, class_id, refs = facts.exported
         if details["resources"] and runtime.session.tasks.open:
-            runtime.sender.flush()  # These tasks come first: it keeps what they may need.
-        ref, route = runtime.actors.create(class_id, details, args, kwargs, keep=refs)
+            runtime.sender.flush()  # Earlier tasks go first: the actor may take their resources.
+        ref, route = runtime.actors.create(class_id, details, args, kwargs, keepalive=refs)
         route.is_journaled = details.get("recovery") in JOURNALED
         route.has_order = _has_order(details)
         return ActorHandle(runtime, ref, self.__name__, details["methods"], route)
 
     def _remote_at_a_node(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorHandle:
-        """Create a detached actor of a driver whose own node ends with it: in a task."""
+        """Create a detached actor from a task, because a remote driver's node exits with it."""
         from zray._delegation import call_on_a_node, refs_in
 
         pending = {ref.id for ref in refs_in(*args, **kwargs) if not ref.done()}
@@ -267,7 +268,7 @@ class ActorClass(CalledWithOptions):
     def _prepare(self) -> Runtime:
         runtime = _global_state.runtime()
         options = self._options
-        # Shared actors live with others, and are placed nowhere.
+        # A shared actor runs in a worker with other actors, so it has no placement of its own.
         where = None if options.isolation == "shared" else where_of(options, runtime)
         check_request(runtime, where, options.placement_request(), self.__name__, actor=True)
         facts = self._facts
@@ -332,42 +333,42 @@ def _create(
 
 
 class Actor:
-    """Base class for actors that every type checker understands: ``class Counter(zray.Actor)``.
+    """A base class for actors that type checkers understand: ``class Counter(zray.Actor)``.
 
-    Counter.remote(...) makes an actor with default options, Counter.options(...).remote(...) one
-    with others; ``@zray.remote(...)`` on the class sets its defaults. Counter(...) itself is an
-    ordinary instance in this process, as a test may want it.
+    ``Counter.remote(...)`` creates an actor, and ``Counter.options(...).remote(...)`` creates one
+    with other options. ``@zray.remote(...)`` on the class sets its default options.
+    ``Counter(...)`` creates an ordinary local instance, which is useful in tests.
     """
 
     @classmethod
     def remote(cls, /, *args: Any, **kwargs: Any) -> ActorHandle:
-        """Create an actor of this class, as ActorClass.remote does."""
+        """Create an actor of this class and return its handle. See ActorClass.remote()."""
         return actor_class(cls).remote(*args, **kwargs)
 
     @classmethod
     def options(cls, **options: Any) -> ActorClass:
-        """Return this class as an actor class with other options."""
+        """Return an actor class for this class with other options."""
         return actor_class(cls).options(**options)
 
 
 def actor_class(cls: type[Actor], options: ActorOptions | None = None) -> ActorClass:
-    """Return the ActorClass of a class that derives from Actor; with ``options``, a fresh one."""
-    made: ActorClass | None = cls.__dict__.get(_ACTOR_CLASS)
-    if made is None or options is not None:
-        made = ActorClass(cls, options or ActorOptions.parse({}))
-        setattr(cls, _ACTOR_CLASS, made)
-    return made
+    """Return the ActorClass of a subclass of Actor. Passing ``options`` replaces it."""
+    wrapper: ActorClass | None = cls.__dict__.get(_ACTOR_CLASS)
+    if wrapper is None or options is not None:
+        wrapper = ActorClass(cls, options or ActorOptions.parse({}))
+        setattr(cls, _ACTOR_CLASS, wrapper)
+    return wrapper
 
 
 _SYSTEM_METHODS: dict[str, MethodSpec] = {
     name: MethodSpec(1, 0, "") for name in ("__ray_ready__", "__ray_call__", "__ray_terminate__")
 }
-"""Methods that every actor has: answer when __init__ is done, call a function with the instance,
-end in good order."""
+"""The methods that every actor has. They wait for __init__, call a function with the instance, and
+exit gracefully."""
 
 
 class ActorMethod(CalledWithOptions):
-    """One method of an actor handle: ``handle.add.remote(1)``."""
+    """A method of an actor handle, called as ``handle.add.remote(1)``."""
 
     __slots__ = (
         "_args_max",
@@ -397,8 +398,8 @@ class ActorMethod(CalledWithOptions):
         parameters: str = ANY,
         overrides: dict[str, Any] | None = None,
     ) -> None:
-        # The actor's ref, not its handle: a handle keeps its methods, and a cycle would keep
-        # the actor alive until the collector runs.
+        # Hold the actor's ref instead of its handle. The handle caches its methods, and the cycle
+        # would keep the actor alive until the garbage collector runs.
         self._runtime = runtime
         self._call: Callable[..., int] = runtime.actors.call
         if route.data_only:
@@ -413,16 +414,20 @@ class ActorMethod(CalledWithOptions):
         self._group = group
         self._parameters = parameters
         self._latest: tuple[Any, ActorMethod] | None = None
-        """What options() was asked for last, and has made: programs call it in loops."""
+        """The key and result of the last options() call, which programs make in loops."""
         self._args_min, self._args_max = positional_range(parameters)
         self._call_name: str | bytes = f"{name}@{group}" if group else name
         if overrides:
             self._call_name = packed_spec((name, group, overrides))
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Call the method; returns its ObjectRef (a list, a generator or None by num_returns).
+        """Submit a call of the method and return its ObjectRef.
 
-        Raises TypeError where the arguments do not fit the method.
+        Depending on num_returns, the result is a list of refs, an ObjectRefGenerator or None
+        instead.
+
+        Raises:
+            TypeError: the arguments do not match the method's signature.
         """
         if kwargs or not self._args_min <= len(args) <= self._args_max:
             check_arguments(self._name, self._parameters, len(args), *kwargs)
@@ -440,7 +445,7 @@ class ActorMethod(CalledWithOptions):
                     return ObjectRef(runtime, number)
                 return refs_of(runtime, number, returns)
         except errors.ReentrantWaitError:
-            pass  # As in zray.put().
+            pass  # The call interrupted a request of this thread, so defer it.
         encoded = runtime.actors.snapshot(route, self._call_name, args, kwargs)
         return runtime.deferred.add(partial(self._submit_deferred, encoded), returns)
 
@@ -452,7 +457,7 @@ class ActorMethod(CalledWithOptions):
         return refs_of(self._runtime, number, self._returns)
 
     def options(self, **options: Any) -> ActorMethod:
-        """Return the method with other options for the calls made through it."""
+        """Return a copy of this method whose calls use other options."""
         key, latest = key_of(options), self._latest
         if key is None or latest is None or latest[0] != key:
             latest = self._latest = key, self._with(options)
@@ -470,7 +475,7 @@ class ActorMethod(CalledWithOptions):
         if parsed.num_returns == "dynamic":
             overrides["dynamic"] = True
         if parsed.num_returns is not None and (parsed.num_returns == 1) != (self._returns == 1):
-            overrides["only"] = parsed.num_returns == 1  # Of a generator that means something.
+            overrides["only"] = parsed.num_returns == 1  # This matters only for generators.
         if options.get("_generator_backpressure_num_objects") is not None:
             overrides["backlog"] = parsed.generator_backlog
         if options.get("retry_exceptions") is not None:
@@ -490,13 +495,13 @@ class ActorMethod(CalledWithOptions):
         )
 
     def __call__(self, *_args: Any, **_kwargs: Any) -> Any:
-        """Refuse, as remote functions do."""
+        """Raise TypeError, so that a remote call is not mistaken for a local one."""
         raise TypeError(
             f"actor method {self._name} cannot be called directly: use .{self._name}.remote(...)"
         )
 
     def bind(self, /, *args: Any, **kwargs: Any) -> ClassMethodNode:
-        """Return a call in a graph, which its execute() makes."""
+        """Return a DAG node that calls the method when the graph is executed."""
         from zray.dag import ClassMethodNode
 
         return ClassMethodNode(self.remote, args, kwargs)
@@ -512,21 +517,25 @@ class ActorMethod(CalledWithOptions):
         return self._parts()
 
     def _parts(self) -> tuple[Any, ...]:
-        """Return what makes it again, with its options."""
+        """Return the __reduce__ value, which preserves the method's options."""
         route = self._route
-        place = [route.actor, route.pending_calls_max, *_told_of(route)]
+        route_fields = [route.actor, route.pending_calls_max, *_told_of(route)]
         spec = [self._name, self._returns, self._retries, self._group, self._parameters]
-        return _restore_method, (place, spec, self._call_name)
+        return _restore_method, (route_fields, spec, self._call_name)
 
 
 class ActorHandle:
-    """Refers to an actor. Pass it on; the actor ends when its last handle is gone."""
+    """A reference to an actor, through which its methods are called.
+
+    A handle can be passed to tasks and to other actors. Unless it is detached, the actor exits when
+    its last handle is gone.
+    """
 
     __class_getitem__: Any = classmethod(GenericAlias)
 
     _runtime: Runtime
     _ref: ObjectRef[Any]
-    """An actor is counted like an object: its handles are references to its id."""
+    """Actors use the reference counting of objects: a handle holds a ref to the actor's id."""
     _class_name: str
     _specs: Mapping[str, Sequence[Any]]
     _route: ActorRoute
@@ -552,7 +561,6 @@ class ActorHandle:
 
     @property
     def _ray_actor_id(self) -> ActorID:
-        """The same for Ray's programs."""
         return ActorID(self._route.actor)
 
     def __getattr__(self, name: str) -> ActorMethod:
@@ -560,10 +568,10 @@ class ActorHandle:
         if spec is None:
             text = f"actor class {self.__dict__.get('_class_name')} has no method {name!r}"
             raise AttributeError(text if name[:1] == "_" else f"{text}: {self._advice(name)}")
-        # Found in __dict__ from the next time on: 1 us less a call.
-        made = ActorMethod(self._runtime, self._ref, self._route, name, *spec)
-        self.__dict__[name] = made
-        return made
+        # Later lookups find the method in __dict__, which saves 1 us per call.
+        method = ActorMethod(self._runtime, self._ref, self._route, name, *spec)
+        self.__dict__[name] = method
+        return method
 
     def _advice(self, name: str) -> str:
         from difflib import get_close_matches
@@ -586,7 +594,7 @@ class ActorHandle:
         return self._parts()
 
     def _parts(self) -> tuple[Any, ...]:
-        """Return what makes it again. What it knows of its class is packed once."""
+        """Return the __reduce__ value. The description of the class is packed only once."""
         route = self._route
         if self._packed is None:
             parts: tuple[Any, ...] = (self._class_name, self._specs, route.pending_calls_max)
@@ -596,14 +604,13 @@ class ActorHandle:
         return restore_packed, (route.actor, self._packed)
 
     def __copy__(self) -> ActorHandle:
-        """Return the same handle, which nothing changes."""
         return self
 
     def __deepcopy__(self, _memo: Any) -> ActorHandle:
         return self
 
     def __dir__(self) -> list[str]:
-        """What a prompt completes: what can be called, and nothing of ours."""
+        """List only the callable methods, for tab completion."""
         return ["__init__", *_SYSTEM_METHODS, *self._specs]
 
     def __eq__(self, other: object) -> bool:
@@ -625,28 +632,30 @@ def restore_handle(
     is_journaled: bool = False,
     has_order: bool = True,
 ) -> ActorHandle:
-    """Make the handle of an actor. Pickles of the last release name this function."""
+    """Create the handle of an actor. Pickles of earlier releases name this function."""
     runtime = _global_state.runtime()
     route = runtime.actors.watch(actor, pending_calls_max)
-    # A handle of itself, which an actor has, does not say so.
+    # An actor's handle to itself passes the defaults, which must not reset the flags.
     route.data_only = route.data_only or data_only
     route.is_journaled = route.is_journaled or is_journaled
     route.has_order = route.has_order and has_order
     return ActorHandle(runtime, restore(actor), class_name, specs, route)
 
 
-def _restore_method(place: list[Any], spec: list[Any], call_name: str | bytes) -> ActorMethod:
-    """Make one method of an actor that arrived pickled."""
-    handle = restore_handle(place[0], "", {}, *place[1:])
-    made = ActorMethod(handle._runtime, handle._ref, handle._route, *spec)
-    made._call_name = call_name
-    return made
+def _restore_method(
+    route_fields: list[Any], spec: list[Any], call_name: str | bytes
+) -> ActorMethod:
+    """Unpickle an ActorMethod."""
+    handle = restore_handle(route_fields[0], "", {}, *route_fields[1:])
+    method = ActorMethod(handle._runtime, handle._ref, handle._route, *spec)
+    method._call_name = call_name
+    return method
 
 
-def _send(sent: ActorHandle | ActorMethod, refs: list[Any]) -> tuple[Any, ...]:
-    """Pickle a handle or a method as part of a value, which keeps the actor while it travels."""
-    sent._ref.travel_in(refs)
-    return sent._parts()
+def _send(value: ActorHandle | ActorMethod, refs: list[Any]) -> tuple[Any, ...]:
+    """Pickle a handle or method inside a value, which keeps the actor alive in transit."""
+    value._ref.travel_in(refs)
+    return value._parts()
 
 
 reducers_of_refs[ActorHandle] = _send
@@ -654,58 +663,57 @@ reducers_of_refs[ActorMethod] = _send
 
 
 def restore_packed(actor: bytes, packed: bytes) -> ActorHandle:
-    """Make the handle of an actor that arrived pickled."""
+    """Unpickle an ActorHandle."""
     return restore_handle(actor, *_unpacked(packed))
 
 
 @functools.lru_cache(maxsize=256)
 def _unpacked(packed: bytes) -> tuple[Any, ...]:
-    """Return what restore_handle() takes of an actor's class and options."""
+    """Return the arguments of restore_handle() that describe the class and its options."""
     return tuple(unpackb(packed))
 
 
 ActorProxy = ActorHandle
-"""Under this name Ray's programs annotate handles: ActorProxy[Counter]."""
+"""The name with which Ray programs annotate handles, as in ActorProxy[Counter]."""
 
 
 def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
-    """Return a handle of the living actor of that name, None where there is none."""
+    """Return a handle to the live actor with this name, or None."""
     runtime = _global_state.runtime()
-    given = [name, namespace]
-    check_size("an actor's name and namespace", given, OPTION_BYTES_MAX, instead="shorten them")
-    where = runtime.job.namespace if namespace is None else namespace
-    with runtime.actors.held_answer() as answer:
-        found = runtime.rpc.request(messages.NAMED_ACTOR, name, where, answer)
-        if found is None:
+    strings = [name, namespace]
+    check_size("an actor's name and namespace", strings, OPTION_BYTES_MAX, instead="shorten them")
+    effective_namespace = runtime.job.namespace if namespace is None else namespace
+    with runtime.actors.held_answer() as reply_ref:
+        reply = runtime.rpc.request(messages.NAMED_ACTOR, name, effective_namespace, reply_ref)
+        if reply is None:
             return None
-        actor, details = found
-        its = (details["class"], details["methods"], details["pending"])
+        actor, details = reply
+        class_fields = (details["class"], details["methods"], details["pending"])
         is_journaled = details.get("recovery") in JOURNALED
         data_only = details.get("data_only", False)
-        return restore_handle(actor, *its, data_only, is_journaled, _has_order(details))
+        return restore_handle(actor, *class_fields, data_only, is_journaled, _has_order(details))
 
 
 def _told_of(route: ActorRoute) -> tuple[bool, bool, bool]:
-    """Return what a handle tells of its actor wherever it goes."""
+    """Return the flags of a route that are pickled with a handle."""
     return route.data_only, route.is_journaled, route.has_order
 
 
 def _has_order(details: ActorSpec) -> bool:
-    """Whether an actor runs the calls of a caller in the order sent, at least in each group."""
+    """Return whether the actor runs each caller's calls in order, within each concurrency group."""
     return not details.get("async") and details.get("concurrency", 1) == 1
 
 
 def exit_actor() -> NoReturn:
-    """End the actor whose method calls this; calls that have no result fail with ActorDiedError.
+    """Exit the current actor. Its unfinished calls fail with ActorDiedError.
 
-    Raises TypeError outside of an actor's method.
+    Raises:
+        TypeError: the caller is not an actor method.
     """
-    running = _global_state.execution()
-    if running is None or not running.place.actor_id:
-        raise TypeError(
-            "exit_actor() ends the actor whose method calls it, and this is no actor's method"
-        )
-    raise running.must_exit(ActorExit("exit_actor() was called"))
+    execution = _global_state.execution()
+    if execution is None or not execution.place.actor_id:
+        raise TypeError("exit_actor() can only be called from an actor's method")
+    raise execution.must_exit(ActorExit("exit_actor() was called"))
 
 
 __all__ = [

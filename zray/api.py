@@ -1,8 +1,4 @@
-"""get, put, wait, cancel, kill and get_actor.
-
-What    Checks what the program gives, and hands it to the runtime of the refs.
-Never   starts a node itself: zray/_global_state.py does.
-"""
+"""The core API: get(), put(), wait(), cancel(), kill() and get_actor()."""
 
 from __future__ import annotations
 
@@ -23,22 +19,24 @@ if TYPE_CHECKING:
     from zray.client.core_worker import Runtime
 
 _FEW = 64
-"""Refs that zray.wait() looks at one by one."""
+"""The maximum number of refs for the fast path of wait()."""
 
 
 def get(refs: Any, *, timeout: float | None = None, writable: bool = False) -> Any:
-    """Return the value of a ref, or the values of a list of refs, waiting for them.
+    """Wait for an ObjectRef and return its value. For a list of refs, return a list of values.
 
     Args:
-        refs: an ObjectRef, a list or tuple of them, or what f.map() returned.
-        timeout: seconds to wait at most; None waits for ever.
-        writable: copy all arrays at once, also those that were read-only when they were sent;
-            otherwise only the pages are copied that you write to.
+        refs: an ObjectRef, a list or tuple of them, or the result of ``f.map()``.
+        timeout: the maximum time to wait, in seconds. None waits forever.
+        writable: if true, copy all arrays immediately, including those that were read-only when
+            they were sent. By default arrays are copy-on-write: only the pages that you write to
+            are copied.
 
     Raises:
-        The error the task ended with: a TaskError that is also an instance of the user's type. Of
-            several refs the first that has failed is enough, however long the others take.
-        GetTimeoutError: the time is over.
+        TaskError: a task raised an exception. The error is also an instance of that exception's
+            type. With several refs, the first failure is raised without waiting for the others.
+        GetTimeoutError: the timeout expired.
+        ClusterError: a task was cancelled, or a worker, actor or object was lost.
     """
     if timeout is not None:
         timeout = seconds(timeout)
@@ -55,18 +53,18 @@ def get(refs: Any, *, timeout: float | None = None, writable: bool = False) -> A
                 _refuse_member(ref, "get")
         return refs[0].client.getter.get_many(refs, timeout, writable=writable)
     if isinstance(refs, ObjectRefGenerator):
-        return refs  # As in Ray: each of its items is a ref.
+        return refs  # As in Ray, because its items are refs.
     message = f"zray.get() takes an ObjectRef or a list of them, not {refs!r}"
-    raise errors.OptionTypeError(message, option="refs")  # In Ray it is a ValueError.
+    raise errors.OptionTypeError(message, option="refs")  # Also a ValueError, which Ray raises.
 
 
 def _check_bool(name: str, value: Any) -> None:
     if not isinstance(value, bool):
-        raise TypeError(f"{name}={value!r}: it is True or False")
+        raise TypeError(f"{name}={value!r}: it must be True or False")
 
 
 def _refuse_member(ref: Any, function: str) -> None:
-    """Raise for what is no usable ref: of another type, or of a session that has ended."""
+    """Raise for a list item that is not a ref or that belongs to a closed session."""
     if isinstance(ref, ObjectRefGenerator) and function == "wait":
         ref._client.connection.check_usable()
     elif isinstance(ref, ObjectRef):
@@ -77,7 +75,10 @@ def _refuse_member(ref: Any, function: str) -> None:
 
 
 def put(value: Any) -> Any:
-    """Store a value and return its ObjectRef. The value is immutable from now on."""
+    """Store a value in the object store and return its ObjectRef.
+
+    The stored value is immutable: later changes to ``value`` do not affect it.
+    """
     current = runtime()
     if isinstance(value, ObjectRef):
         raise TypeError("zray.put() of an ObjectRef would be a ref to a ref: pass the ref itself")
@@ -85,7 +86,7 @@ def put(value: Any) -> Any:
         if not (current.lock._is_owned() and current.connection.is_reentered()):
             return current.objects.put(value, partial(ObjectRef, current))
     except errors.ReentrantWaitError:
-        pass  # A handler needs store memory, and has interrupted a request of its own thread.
+        pass  # A signal handler needs store memory, but has interrupted a request of its thread.
     snapshot = Snapshot(value)
     snapshot.encoded()  # The caller gets the error if the value cannot be pickled.
     return current.deferred.add(partial(put, snapshot))
@@ -98,49 +99,53 @@ def wait(
     timeout: float | None = None,
     fetch_local: bool = True,
 ) -> tuple[list[Any], list[Any]]:
-    """Wait until num_returns of the refs are ready: (ready, not ready), order kept.
+    """Wait until ``num_returns`` of the refs are ready, or until the timeout expires.
 
     Args:
-        refs: distinct ObjectRefs, or generators (ready when they have an item).
-        num_returns: how many to wait for; ready holds at most as many.
-        timeout: seconds to wait at most; None waits for ever, 0 only looks.
-        fetch_local: a ref is ready when its value is on this node, and is brought here for that;
-            False: when it is there at all, on whichever node.
+        refs: distinct ObjectRefs or ObjectRefGenerators. A generator is ready when it has an item.
+        num_returns: the number of refs to wait for.
+        timeout: the maximum time to wait, in seconds. None waits forever, and 0 returns
+            immediately.
+        fetch_local: if true, values are fetched to this node, and a ref is ready when its value has
+            arrived. If false, a ref is ready when its value exists on any node.
+
+    Returns:
+        Two lists in the order of ``refs``: at most ``num_returns`` ready refs, and all the others.
     """
     if isinstance(refs, (ObjectRef, ObjectRefGenerator)):
         raise TypeError("zray.wait() takes a list of refs, not a single one")
     timeout = seconds(timeout)
     _check_bool("fetch_local", fetch_local)
-    given = list(refs)
+    ref_list = list(refs)
     if isinstance(num_returns, bool) or not isinstance(num_returns, int):
-        raise TypeError(f"num_returns={num_returns!r}: it is an int")
-    if not 1 <= num_returns <= max(1, len(given)):
+        raise TypeError(f"num_returns={num_returns!r}: it must be an int")
+    if not 1 <= num_returns <= max(1, len(ref_list)):
         raise ValueError(
-            f"num_returns={num_returns} of {len(given)} refs: it is at least 1 and"
-            " at most their number"
+            f"num_returns={num_returns} of {len(ref_list)} refs: it must be at least 1 and at"
+            " most the number of refs"
         )
-    if not given:
+    if not ref_list:
         return [], []
     current = runtime_if_ready()
-    is_short = len(given) <= _FEW and fetch_local
+    is_short = len(ref_list) <= _FEW and fetch_local
     if is_short and current is not None and current.connection.node_died is None:
-        found = _split_ready(current, given, num_returns)
-        if found is not None:
-            return found
+        result = _split_ready(current, ref_list, num_returns)
+        if result is not None:
+            return result
     from zray.client.wait import split  # A program that never blocks in wait() skips this import.
 
-    keys, generators = check_refs(given, "wait")
-    return split(runtime(), given, keys, generators, num_returns, timeout, fetch=fetch_local)
+    keys, generators = check_refs(ref_list, "wait")
+    return split(runtime(), ref_list, keys, generators, num_returns, timeout, fetch=fetch_local)
 
 
 def check_refs(refs: list[Any], function: str) -> tuple[list[Any], list[Any]]:
-    """Return the key of each ref (a generator itself) and which are generators.
+    """Validate refs, and return their keys and the generators among them.
 
-    Raises for what is no usable ref; generators are usable only by ``wait``.
+    A generator is its own key. Only ``wait`` accepts generators.
     """
     client = runtime_if_ready()
     try:
-        # One quick look: whoever waits for one of n refs at a time comes here n times.
+        # Make a single pass: a program that waits for n refs one by one gets here n times.
         keys = [ref.key for ref in refs if ref.client is client]
     except AttributeError:
         keys = []
@@ -156,15 +161,15 @@ def check_refs(refs: list[Any], function: str) -> tuple[list[Any], list[Any]]:
 def _split_ready(
     client: Runtime, refs: list[Any], num_returns: int
 ) -> tuple[list[Any], list[Any]] | None:
-    """Return what zray.wait() does of a few refs where enough are ready; None: they are not.
+    """Return the result of wait() if enough refs are already ready, and None otherwise.
 
-    Who keeps some tasks under way waits for each of them, and finds every other one here. A
-    look at what else may be given takes four times as long. The list is used up.
+    A program that keeps a few tasks in flight takes this fast path in about every second wait().
+    The general path takes four times as long. On success, `refs` is modified and returned.
     """
     try:
         keys = [ref.key for ref in refs if ref.client is client]
     except AttributeError:
-        return None  # There is a generator, or what is no ref.
+        return None  # The list contains a generator or an invalid item.
     results, positions = client.results, list[int]()
     for position, key in enumerate(keys):
         if key in results and results[key][0] != ELSEWHERE:
@@ -185,32 +190,33 @@ def cancel(
     force: bool = False,
     recursive: bool = True,
 ) -> None:
-    """Ask for the end of a task or actor call; getting its ref raises TaskCancelledError.
+    """Cancel a task or an actor call. Getting its result then raises TaskCancelledError.
 
-    A task that has not begun never does; one that runs gets KeyboardInterrupt (a call of an
-    async actor: asyncio.CancelledError). One that has ended keeps its value. Cancelled tasks are
-    not retried. Whoever was given the ref may cancel, and does not hear whether it was too late.
+    A task that has not started never runs. A running task gets KeyboardInterrupt, and a call of an
+    async actor gets asyncio.CancelledError. A finished task keeps its result. Cancelled tasks are
+    not retried. Any process that holds the ref can cancel the task, and the call does not report
+    whether it came too late.
 
     Args:
-        ref: what .remote() or .map() returned.
-        force: end the worker process that runs it, for code that does not stop otherwise.
-        recursive: cancel also the tasks that it has submitted.
+        ref: the result of ``.remote()`` or ``.map()``.
+        force: if true, kill the worker process. Use this for code that ignores the interrupt.
+        recursive: if true, also cancel the tasks that this task has submitted.
 
     Raises:
-        ValueError: force=True of an actor call: zray.kill() ends the actor.
+        ValueError: force=True was passed for an actor call. Use zray.kill() instead.
     """
     _check_bool("force", force)
     _check_bool("recursive", recursive)
     if isinstance(ref, RefSequence):
-        for each in ref:
-            cancel(each, force=force, recursive=recursive)
+        for item in ref:
+            cancel(item, force=force, recursive=recursive)
         return
     single = ref.completed() if isinstance(ref, ObjectRefGenerator) else ref
     if not isinstance(single, ObjectRef):
         raise TypeError(
             f"zray.cancel() takes an ObjectRef, not {ref!r}: use zray.kill() for actors"
         )
-    client = cast("Runtime", single.client)  # A ref knows less of it.
+    client = cast("Runtime", single.client)  # A ref declares only a narrower protocol.
     client.connection.check_usable()
     stop = partial(client.tasks.cancel, single, force=force, recursive=recursive)
     if client.lock._is_owned() and client.connection.is_reentered():
@@ -220,10 +226,14 @@ def cancel(
 
 
 def kill(actor: ActorHandle, *, no_restart: bool = True) -> None:
-    """End an actor at once; calls that have not finished fail with ActorDiedError.
+    """Kill an actor immediately. Its unfinished calls fail with ActorDiedError.
 
-    When it returns the actor is dead for all, and its name is free. With no_restart=False only its
-    present life ends, if max_restarts leaves it another one.
+    When this function returns, the actor is dead for all callers and its name is free.
+
+    Args:
+        actor: a handle to the actor.
+        no_restart: if false, only the current process is killed, and the actor restarts if
+            max_restarts allows it.
     """
     from zray.actor import ActorHandle as Handle
 
@@ -246,39 +256,39 @@ def kill(actor: ActorHandle, *, no_restart: bool = True) -> None:
 
 
 def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
-    """Return a handle of the living actor of that name.
+    """Return a handle to a named actor.
 
     Args:
-        name: its own.
-        namespace: where to look; None: in the session's.
+        name: the name that the actor was created with.
+        namespace: the namespace to search. The default is that of the current job.
 
     Raises:
-        ActorNotFoundError: (a ValueError) there is none.
+        ActorNotFoundError: no live actor has this name. It is also a ValueError.
         ValueError: the name is empty.
-        TypeError: the namespace is no string.
+        TypeError: the namespace is not a string.
     """
     from zray.actor import named_handle
 
-    given: Any = name
-    if not isinstance(given, str) or not given:
+    unchecked: Any = name
+    if not isinstance(unchecked, str) or not unchecked:
         raise ValueError(f"name={name!r}: get_actor() takes a name that is not empty")
-    given = namespace
-    if not isinstance(given, str | None):
+    unchecked = namespace
+    if not isinstance(unchecked, str | None):
         raise TypeError(f"namespace={namespace!r}: get_actor() takes a string")
-    found = named_handle(name, namespace)
-    if found is None:
-        where = runtime().job.namespace if namespace is None else namespace
-        question = {"name": name, "namespace": where}
-        why = runtime().rpc.request(messages.INSPECT, "missing_actor", question)
+    handle = named_handle(name, namespace)
+    if handle is None:
+        searched = runtime().job.namespace if namespace is None else namespace
+        query = {"name": name, "namespace": searched}
+        reason = runtime().rpc.request(messages.INSPECT, "missing_actor", query)
         raise errors.ActorNotFoundError(
-            f"Failed to look up actor with name {name!r} in namespace {where!r}: {why}",
+            f"Failed to look up actor with name {name!r} in namespace {searched!r}: {reason}",
             name=name,
-            namespace=where,
+            namespace=searched,
         )
-    return found
+    return handle
 
 
-# The functions of zray/_global_state.py too: stored code, of whatever release, may name them here.
+# init(), is_initialized() and shutdown() are listed because stored pickles may name them here.
 __all__ = [
     "cancel",
     "check_refs",

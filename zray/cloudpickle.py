@@ -1,10 +1,8 @@
-"""The pickler of functions and classes, under the name that Ray's programs import.
+"""cloudpickle under Ray's import path, with support for ObjectRefs.
 
-What    cloudpickle's own names: values that are pickled with them travel between any programs. A
-        ref that is in one keeps its object for as long as the session lasts, since nobody can know
-        who still has the bytes; zray.internal.free() gives it up.
-Never   changes what a pickle is: zray's own arguments and results have more than this
-        (zray/serialization).
+The output is an ordinary pickle that any program can load, unlike zray's own format for arguments
+and results (zray/serialization). Pickling an ObjectRef pins its object until the session ends,
+because zray cannot track copies of the bytes. zray.internal.free() releases it.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from zray.refs import ObjectRef
 from zray.serialization import contained_refs
 
 _kept: list[ObjectRef[Any]] = []
-"""Each of a list of refs that were pickled here."""
+"""Refs to stored lists of the refs that were pickled here."""
 
 
 def dump(
@@ -37,13 +35,13 @@ def dump(
     *,
     buffer_callback: Callable[[Any], Any] | None = None,
 ) -> None:
-    """Write a value to a file as cloudpickle does; objects of the refs in it are kept."""
-    found = contained_refs.start()
+    """Pickle a value to a file, and pin the objects of any ObjectRefs in it."""
+    refs = contained_refs.start()
     try:
         cloudpickle.dump(obj, file, protocol, buffer_callback)
     finally:
-        contained_refs.stop(found)
-    _keep(found)
+        contained_refs.stop(refs)
+    _keep(refs)
 
 
 def dumps(
@@ -51,30 +49,30 @@ def dumps(
     protocol: int | None = None,
     buffer_callback: Callable[[Any], Any] | None = None,
 ) -> bytes:
-    """Return a value as cloudpickle writes it; objects of the refs in it are kept."""
-    found = contained_refs.start()
+    """Pickle a value to bytes, and pin the objects of any ObjectRefs in it."""
+    refs = contained_refs.start()
     try:
         data: bytes = cloudpickle.dumps(obj, protocol, buffer_callback)
     finally:
-        contained_refs.stop(found)
-    _keep(found)
+        contained_refs.stop(refs)
+    _keep(refs)
     return data
 
 
 def _keep(refs: list[ObjectRef[Any]]) -> None:
     if refs:
-        # A value that has them: other processes find their objects from now on.
-        keeper = api.put(refs)
-        if _kept and _kept[-1].client is not keeper.client:
-            _kept.clear()  # That session has ended.
-        _kept.append(keeper)
+        # Storing the refs in a value also makes their objects visible to other processes.
+        list_ref = api.put(refs)
+        if _kept and _kept[-1].client is not list_ref.client:
+            _kept.clear()  # The earlier refs belong to a closed session.
+        _kept.append(list_ref)
 
 
 def __getattr__(name: str) -> NoReturn:
-    """Say why a name that Ray has is missing here."""
-    why = ": zray.util.inspect_serializability() finds what can't be pickled"
-    why = why if name == "dumps_debug" else ""
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}{why}", name=name)
+    """Explain why a name from Ray is missing."""
+    hint = ": zray.util.inspect_serializability() finds what can't be pickled"
+    hint = hint if name == "dumps_debug" else ""
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}{hint}", name=name)
 
 
 __all__ = [

@@ -1,8 +1,4 @@
-"""Several nodes on this machine, as Ray's tests start them.
-
-What    Cluster with Ray's names and arguments.
-Never   does what zray.testing.Cluster does not, which has the nodes.
-"""
+"""Ray's test Cluster, implemented as a wrapper around zray.testing.Cluster."""
 
 from __future__ import annotations
 
@@ -14,24 +10,25 @@ from zray.launch.config import without_what_only_tunes
 from zray.testing import TestNode
 
 cluster_not_supported = False
-"""Ray's tests ask: several nodes run on one machine wherever zray does."""
+"""Ray's tests check this flag. zray supports local clusters on all its platforms."""
 
 _ONLY_TUNES = (
     *("dashboard_agent_listen_port", "metrics_export_port", "node_manager_port"),
     *("max_worker_port", "min_worker_port", "worker_port_list", "ray_client_server_port"),
     *("enable_object_reconstruction", "node_name", "runtime_env_dir_name", "temp_dir"),
 )
-"""Arguments of Ray's nodes that change no result: lost objects are made again in any case."""
+"""Ray's node arguments that are ignored because they do not affect results. Lineage reconstruction,
+for example, is always enabled."""
 
 
 class Cluster:
-    """Some nodes on this machine; address "auto" means the first of them.
+    """A cluster of nodes on this machine. The address "auto" refers to its head node.
 
     Args:
-        initialize_head: start the first node.
-        connect: connect this process to it.
-        head_node_args: arguments of add_node() for the first one.
-        shutdown_at_exit: taken for Ray's programs: the nodes end with this process in any case.
+        initialize_head: whether to start the head node.
+        connect: whether to connect this process to the head node.
+        head_node_args: the arguments of add_node() for the head node.
+        shutdown_at_exit: ignored. The nodes always exit with this process.
     """
 
     def __init__(
@@ -45,7 +42,7 @@ class Cluster:
         del shutdown_at_exit
         self._cluster = testing.Cluster()
         self._found: list[str] = []
-        """Directories that "auto" finds in this process."""
+        """The node directories that this cluster has registered for the address "auto"."""
         if initialize_head:
             self.add_node(**(head_node_args or {}))
             if connect:
@@ -53,34 +50,34 @@ class Cluster:
 
     @property
     def address(self) -> str | None:
-        """What zray.init(address=...) takes; None where there is no node."""
+        """The address for zray.init(), or None if the cluster has no node."""
         return self._cluster.address if self._cluster.nodes else None
 
     gcs_address = address
 
     def connect(self, namespace: str | None = None) -> None:
-        """Connect this process to the first node."""
+        """Connect this process to the head node."""
         _global_state.init(self.address, namespace=namespace)
 
     def add_node(self, wait: bool = True, **node_args: Any) -> TestNode:
-        """Start a node; returns once all nodes know each other, whatever ``wait`` says.
+        """Start a node, and return when all nodes know each other.
 
         Args:
-            wait: taken for Ray's programs.
-            node_args: what zray.testing.Cluster.add_node() takes.
+            wait: ignored. The call always waits.
+            node_args: the arguments of zray.testing.Cluster.add_node().
         """
         del wait
-        given = without_what_only_tunes(
+        supported = without_what_only_tunes(
             node_args, "Cluster.add_node()", callers=1, others=_ONLY_TUNES
         )
-        made = self._cluster.add_node(**given)
-        if made is self.head_node:
-            node_address.of_this_process.append(made.directory)
-            self._found.append(made.directory)
-        return made
+        node = self._cluster.add_node(**supported)
+        if node is self.head_node:
+            node_address.of_this_process.append(node.directory)
+            self._found.append(node.directory)
+        return node
 
     def remove_node(self, node: TestNode, allow_graceful: bool = True) -> None:
-        """End a node; without ``allow_graceful`` as if its machine had died."""
+        """Stop a node. If ``allow_graceful`` is false, kill it as if its machine had failed."""
         self._forget(node.directory)
         if allow_graceful:
             self._cluster.stop_node(node)
@@ -88,33 +85,34 @@ class Cluster:
             self._cluster.remove_node(node, graceful=False)
 
     def wait_for_nodes(self, timeout: float = 30) -> None:
-        """Wait until every living node knows of all others.
+        """Wait until all live nodes know each other.
 
-        Raises GetTimeoutError, a TimeoutError, when that takes longer.
+        Raises:
+            GetTimeoutError: ``timeout`` seconds have passed. It is also a TimeoutError.
         """
         self._cluster.wait_for_nodes(len(self.list_all_nodes()), timeout_s=timeout)
 
     @property
     def head_node(self) -> TestNode | None:
-        """The oldest node; None where there is none."""
+        """The oldest live node, or None."""
         return next(iter(self.list_all_nodes()), None)
 
     @property
     def worker_nodes(self) -> set[TestNode]:
-        """All others."""
+        """All live nodes except the head node."""
         return set(self.list_all_nodes()[1:])
 
     def list_all_nodes(self) -> list[TestNode]:
-        """Return the nodes that live, the oldest first."""
+        """Return the live nodes, oldest first."""
         return self._cluster.nodes
 
     def remaining_processes_alive(self) -> bool:
-        """Return whether all nodes run that were started and not removed."""
+        """Return whether every node that was started and not removed is still running."""
         return not self._cluster.has_lost_nodes
 
     def shutdown(self) -> None:
-        """Disconnect this process where it is connected here, and end all nodes."""
-        for directory in list(self._found):  # Also of those that have died.
+        """Stop all nodes, and disconnect this process if it is connected to one of them."""
+        for directory in list(self._found):  # This includes dead nodes.
             self._forget(directory)
         self._cluster.shutdown()
 
@@ -125,9 +123,9 @@ class Cluster:
 
 
 def __getattr__(name: str) -> NoReturn:
-    """Say why a name that Ray has is missing here."""
-    why = ": zray starts no machines" if name == "AutoscalingCluster" else ""
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}{why}", name=name)
+    """Explain why a name from Ray is missing."""
+    hint = ": zray starts no machines" if name == "AutoscalingCluster" else ""
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}{hint}", name=name)
 
 
 __all__ = ["Cluster", "cluster_not_supported"]

@@ -1,8 +1,7 @@
-"""get_runtime_context(): what the calling code is part of.
+"""The runtime context: information about the current job, node, task and actor.
 
-What    RuntimeContext reads ids, names, resources and the cancel flag of the running task or actor
-        call; in a driver most of them are None. fencing_token() says which life of an actor runs.
-Never   keeps anything: each method looks anew, so one context serves every thread and coroutine.
+RuntimeContext has no state. Each method looks up its answer, so a single instance serves all
+threads and coroutines.
 """
 
 from __future__ import annotations
@@ -26,186 +25,189 @@ if TYPE_CHECKING:
 
 
 def _runtime() -> Runtime:
-    found = _global_state.runtime_if_ready()
-    if found is None:
+    runtime = _global_state.runtime_if_ready()
+    if runtime is None:
         raise errors.NotInitializedError("there is no runtime context before zray.init()")
-    return found
+    return runtime
 
 
 def _runtime_of_life() -> Runtime:
-    """Return the runtime to who asks what is so in this life of an actor only."""
-    found = _runtime()
-    found.hooks.on_unreplayable()
-    return found
+    """Return the core worker, and record that the caller reads a value that replay may change."""
+    runtime = _runtime()
+    runtime.hooks.on_unreplayable()
+    return runtime
 
 
-def _warn(newer: str) -> None:
-    warnings.warn(f"Use {newer}() instead", DeprecationWarning, stacklevel=3)
+def _warn(replacement: str) -> None:
+    warnings.warn(f"Use {replacement}() instead", DeprecationWarning, stacklevel=3)
 
 
 class RuntimeContext:
-    """What the calling code is part of. Ids are in hexadecimal, as everywhere in zray."""
+    """Information about the job, node, task and actor that the calling code runs in.
+
+    Ids are hexadecimal strings. In a driver, the values for tasks and actors are None.
+    """
 
     # -- ids -------------------------------------------------------------------------------------
 
     def get_job_id(self) -> str:
-        """Return the id of the job: that of its driver."""
+        """Return the id of the current job, which is the id of its driver."""
         return _runtime().connection.job.hex()
 
     def get_node_id(self) -> str:
-        """Return the id of this process's node."""
+        """Return the id of the node that this process runs on."""
         return _runtime_of_life().connection.node.hex()
 
     def get_temp_dir(self) -> str:
-        """Return the folder that has the directory of this process's node."""
+        """Return the parent of the node's directory."""
         return os.path.dirname(_runtime_of_life().connection.directory)
 
     def get_worker_id(self) -> str:
-        """Return the id of this process."""
+        """Return the id of this worker or driver process."""
         return _runtime_of_life().connection.process.hex()
 
     def get_task_id(self) -> str | None:
-        """Return the id of the running task or actor call; None in a driver."""
-        running = _global_state.execution()
-        return None if running is None else running.task_id.hex()
+        """Return the id of the current task or actor call, or None in a driver."""
+        execution = _global_state.execution()
+        return None if execution is None else execution.task_id.hex()
 
     def get_actor_id(self) -> str | None:
-        """Return the id of the actor whose method runs; None outside of actors."""
-        running = _global_state.execution()
-        if running is None or not running.place.actor_id:
+        """Return the id of the current actor, or None outside an actor."""
+        execution = _global_state.execution()
+        if execution is None or not execution.place.actor_id:
             return None
-        return running.place.actor_id.hex()
+        return execution.place.actor_id.hex()
 
     def get_session_name(self) -> str:
-        """Return a name of the cluster, the same for all who use it."""
+        """Return the cluster's session name, which is the same for all jobs."""
         table, key = "zray", b"session_name"
-        mine = f"session_{self.get_node_id()}".encode()
-        _runtime().rpc.request(messages.KV, "put", [table, key, mine, False])
-        found: bytes = _runtime().rpc.request(messages.KV, "get", [table, key])
-        return found.decode()
+        proposed = f"session_{self.get_node_id()}".encode()
+        _runtime().rpc.request(messages.KV, "put", [table, key, proposed, False])
+        stored: bytes = _runtime().rpc.request(messages.KV, "get", [table, key])
+        return stored.decode()
 
     @property
     def job_id(self) -> JobID:
-        """The same as get_job_id(), for older programs; so are the next four."""
+        """Deprecated. Use get_job_id()."""
         _warn("get_job_id")
         return JobID(self.get_job_id())
 
     @property
     def node_id(self) -> NodeID:
-        """The same as get_node_id()."""
+        """Deprecated. Use get_node_id()."""
         _warn("get_node_id")
         return NodeID(self.get_node_id())
 
     @property
     def worker_id(self) -> WorkerID:
-        """The same as get_worker_id()."""
+        """Deprecated. Use get_worker_id()."""
         _warn("get_worker_id")
         return WorkerID(self.get_worker_id())
 
     @property
     def task_id(self) -> TaskID | None:
-        """The same as get_task_id()."""
+        """Deprecated. Use get_task_id()."""
         _warn("get_task_id")
-        found = self.get_task_id()
-        return None if found is None else TaskID(found)
+        task_id = self.get_task_id()
+        return None if task_id is None else TaskID(task_id)
 
     @property
     def actor_id(self) -> ActorID | None:
-        """The same as get_actor_id()."""
+        """Deprecated. Use get_actor_id()."""
         _warn("get_actor_id")
-        found = self.get_actor_id()
-        return None if found is None else ActorID(found)
+        actor_id = self.get_actor_id()
+        return None if actor_id is None else ActorID(actor_id)
 
     def get_node_labels(self) -> dict[str, str]:
-        """Return what this process's node is called by."""
-        own = self.get_node_id()
+        """Return the labels of the node that this process runs on."""
+        node_id = self.get_node_id()
         rows: list[dict[str, Any]] = _runtime().rpc.request(messages.INSPECT, "nodes", {})
-        return next((dict(row["Labels"]) for row in rows if row["NodeID"] == own), {})
+        return next((dict(row["Labels"]) for row in rows if row["NodeID"] == node_id), {})
 
     @property
     def gcs_address(self) -> str:
-        """Where this process's node is: zray.init(address=...) takes it."""
+        """The address of this process's node, which can be passed to zray.init()."""
         return _runtime().connection.directory
 
     # -- names -----------------------------------------------------------------------------------
 
     def get_task_name(self) -> str | None:
-        """Return the name of the running task or call: its option ``name``, or its function's."""
-        running = _global_state.execution()
-        return None if running is None else running.name
+        """Return the ``name`` option of the current task or call, or else its function's name."""
+        execution = _global_state.execution()
+        return None if execution is None else execution.name
 
     def get_task_function_name(self) -> str | None:
-        """Return the same as get_task_name()."""
+        """Return the same value as get_task_name()."""
         return self.get_task_name()
 
     def get_actor_name(self) -> str | None:
-        """Return the actor's name, "" for one without; None outside of actors."""
-        running = _global_state.execution()
-        if running is None or not running.place.actor_id:
+        """Return the current actor's name, "" if it is unnamed, or None outside an actor."""
+        execution = _global_state.execution()
+        if execution is None or not execution.place.actor_id:
             return None
-        return running.place.actor_name
+        return execution.place.actor_name
 
     @property
     def namespace(self) -> str:
-        """The namespace in which names are looked up here."""
+        """The default namespace for named actors in this job."""
         return _runtime().job.namespace
 
-    # -- what it was given -----------------------------------------------------------------------
+    # -- resources and environment ---------------------------------------------------------------
 
     def get_assigned_resources(self) -> dict[str, float]:
-        """Return what the running task or actor holds, amount by resource; {} in a driver."""
-        running = _global_state.execution()
-        if running is None:
+        """Return the resources of the current task or actor by name, or {} in a driver."""
+        execution = _global_state.execution()
+        if execution is None:
             return {}
-        return {name: units / 10000 for name, units in running.place.resources.items()}
+        return {name: units / 10000 for name, units in execution.place.resources.items()}
 
     def get_placement_group_id(self) -> str | None:
-        """Return the id of the placement group that the task or actor runs in; None for none."""
-        running = _global_state.execution()
-        if running is None or running.place.group is None:
+        """Return the id of the placement group of the current task or actor, or None."""
+        execution = _global_state.execution()
+        if execution is None or execution.place.group is None:
             return None
-        group: bytes = running.place.group[0]
+        group: bytes = execution.place.group[0]
         return group.hex()
 
     @property
     def current_placement_group_id(self) -> PlacementGroupID | None:
-        """The same as get_placement_group_id()."""
+        """Deprecated. Use get_placement_group_id()."""
         _warn("get_placement_group_id")
-        found = self.get_placement_group_id()
-        return None if found is None else PlacementGroupID(found)
+        group_id = self.get_placement_group_id()
+        return None if group_id is None else PlacementGroupID(group_id)
 
     @property
     def should_capture_child_tasks_in_placement_group(self) -> bool:
-        """Whether what runs here has its own tasks run in its placement group."""
-        running = _global_state.execution()
-        if running is None or running.place.group is None:
+        """Whether child tasks and actors run in the current placement group by default."""
+        execution = _global_state.execution()
+        if execution is None or execution.place.group is None:
             return False
-        _group_id, _bundle_index, capture_child_tasks = running.place.group
+        _group_id, _bundle_index, capture_child_tasks = execution.place.group
         return bool(capture_child_tasks)
 
     def get_resource_ids(self) -> dict[str, list[str]]:
-        """Return the same as get_accelerator_ids()."""
+        """Return the same value as get_accelerator_ids()."""
         return self.get_accelerator_ids()
 
     def get_accelerator_ids(self) -> dict[str, list[str]]:
-        """Return the ids of the accelerators the running task or actor holds, by kind.
+        """Return the ids of the accelerators assigned to the current task or actor, by kind.
 
-        Kinds are "GPU", and custom resources of these names: "TPU", "HPU", "NPU", "RBLN" and
-        "neuron_cores". Each has a list, which is empty where nothing of it is held.
+        The kinds are "GPU" and the custom resources "TPU", "HPU", "NPU", "RBLN" and "neuron_cores".
+        The list of a kind is empty if no such device is assigned.
         """
-        running = _global_state.execution()
-        found: defaultdict[str, list[str]] = defaultdict(list, {"GPU": []})
-        if running is None or not running.place.gpus:
-            return found
+        execution = _global_state.execution()
+        ids: defaultdict[str, list[str]] = defaultdict(list, {"GPU": []})
+        if execution is None or not execution.place.gpus:
+            return ids
         _runtime_of_life()
-        for device in running.place.gpus:
+        for device in execution.place.gpus:
             kind = device_kind(device)
-            found[kind] = devices_of(kind, running.place.gpus)
-        return found
+            ids[kind] = devices_of(kind, execution.place.gpus)
+        return ids
 
     @property
     def runtime_env(self) -> dict[str, Any]:
-        """What runs here has around it; in a driver, what zray.init(runtime_env=...) has set."""
+        """The runtime environment of the current task or actor, or the job's in a driver."""
         env_vars = dict(_runtime().job.env_vars)
         parts = parts_of(env_vars)
         env_vars.pop(ENVIRONMENT_VARIABLE, None)
@@ -221,37 +223,31 @@ class RuntimeContext:
 
     @property
     def was_current_actor_reconstructed(self) -> bool:
-        """Whether this actor runs for a second time, after its process died.
-
-        Raises ZrayError outside of actors.
-        """
+        """Whether the current actor has been restarted. Raises UserError outside an actor."""
         place = self._actor("was_current_actor_reconstructed").place
         _runtime_of_life()
         return place.incarnation > 0
 
     @property
     def current_actor(self) -> ActorHandle:
-        """A handle of the actor whose method runs.
-
-        Raises ZrayError outside of actors.
-        """
+        """A handle to the current actor. Raises UserError outside an actor."""
         place = self._actor("current_actor").place
         return restore_handle(
             place.actor_id, place.class_name, place.methods, place.pending_calls_max
         )
 
     def is_canceled(self) -> bool:
-        """Return whether the running task or call was cancelled: methods may look, and end."""
-        running = _global_state.execution()
-        if running is None or not running.is_cancelled:
+        """Return whether the current task or call has been cancelled. Poll this to stop early."""
+        execution = _global_state.execution()
+        if execution is None or not execution.is_cancelled:
             return False
         _runtime_of_life()
         return True
 
     def get(self) -> dict[str, Any]:
-        """Return the ids and names as a dict, those that are None left out."""
+        """Return the ids and the namespace as a dict, omitting values that are None."""
         task, actor = self.get_task_id(), self.get_actor_id()
-        found = {
+        values = {
             "job_id": JobID(self.get_job_id()),
             "node_id": NodeID(self.get_node_id()),
             "worker_id": WorkerID(self.get_worker_id()),
@@ -259,38 +255,38 @@ class RuntimeContext:
             "actor_id": None if actor is None else ActorID(actor),
             "namespace": self.namespace,
         }
-        return {name: value for name, value in found.items() if value is not None}
+        return {name: value for name, value in values.items() if value is not None}
 
-    def _actor(self, what: str) -> Execution:
-        running = _global_state.execution()
-        if running is None or not running.place.actor_id:
-            raise errors.UserError(f"{what} is known inside an actor's methods only")
-        return running
+    def _actor(self, feature: str) -> Execution:
+        execution = _global_state.execution()
+        if execution is None or not execution.place.actor_id:
+            raise errors.UserError(f"{feature} is available only inside an actor's methods")
+        return execution
 
 
 _context = RuntimeContext()
 
 
 def get_runtime_context() -> RuntimeContext:
-    """Return the context of the calling code: ids, names, resources, whether it was cancelled."""
+    """Return the RuntimeContext, which describes the current job, node, task and actor."""
     return _context
 
 
 def fencing_token() -> int:
-    """Return the number of this life of the actor whose method runs: 1, then one more each time.
+    """Return the current actor's fencing token, which starts at 1 and grows with each restart.
 
-    Write it with what the actor changes outside of zray, and refuse what comes with a lower number
-    than the last: that is a write of an earlier life, which was on its way when that life ended.
-    It grows on whichever nodes the lives run. Another actor, also one of the same name, begins at 1
-    again.
+    Attach the token to writes to external systems, and have those systems reject a token lower than
+    the highest that they have seen. This stops delayed writes from an earlier incarnation of the
+    actor. The token keeps growing if the actor moves to another node. A new actor starts at 1, even
+    if it reuses a name.
 
     Raises:
-        UserError: no method of an actor runs in this thread: tasks and drivers have no lives.
+        UserError: the calling thread is not running an actor method.
     """
     place = _context._actor("fencing_token()").place
     _runtime_of_life()
     return place.incarnation + 1
 
 
-# exit_actor too: stored code, of whatever release, may name it here.
+# exit_actor() is listed because stored pickles may name it here.
 __all__ = ["RuntimeContext", "exit_actor", "fencing_token", "get_runtime_context"]

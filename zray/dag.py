@@ -1,9 +1,7 @@
-"""Graphs of calls that are written down first and run later: ``f.bind(...)`` and ``execute()``.
+"""Lazy task graphs: ``bind()`` builds a graph and ``execute()`` runs it.
 
-What    Nodes for tasks, actors and their calls, for what execute() is given, and for several ends.
-        Each execute() runs every node once, and makes the graph's actors anew.
-Never   compiles a graph: each run submits what the same calls of .remote() would, also of one that
-        a program has compiled.
+Each execute() runs every node once and creates new actors. Graphs are never compiled: execution
+submits the same ``.remote()`` calls that the program could have made itself.
 """
 
 from __future__ import annotations
@@ -17,27 +15,25 @@ from typing import Any, NoReturn
 from zray import _import_hooks, errors
 
 _Run = dict[int, Any]
-"""What the nodes of one execute() came to, by their identity."""
+"""The results of one execute(), by the id() of each node."""
 
 
 class DAGNode(ABC):
-    """One step of a graph: give it to bind() as an argument, or execute() it."""
+    """A node of a task graph. Pass it as an argument to bind(), or call execute() on it."""
 
     def __init__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> None:
         self._args = args
         self._kwargs = kwargs or {}
 
     def execute(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the graph that ends here; returns what .remote() of its last step returns.
+        """Run the graph that ends at this node, and return the result of its ``.remote()`` call.
 
-        Args:
-            args: what the graph's InputNode stands for.
-            kwargs: the same by name.
+        The arguments become the value of the graph's InputNode.
         """
         return _result(self, {_INPUT: (args, kwargs)})
 
     def experimental_compile(self, **_options: Any) -> CompiledDAG:
-        """Return the graph as Ray's programs run a compiled one; warn that it is none."""
+        """Return a stand-in for Ray's compiled graph, and warn that it is no faster."""
         warnings.warn(
             "zray compiles no graphs: each execute() costs what the graph's calls cost",
             stacklevel=2,
@@ -46,40 +42,41 @@ class DAGNode(ABC):
 
     @abstractmethod
     def _run(self, run: _Run) -> Any:
-        """Do this step once in a run; returns what it comes to."""
+        """Submit this node and return its result."""
 
     def _call(self, remote: Callable[..., Any], run: _Run) -> Any:
-        args = [_filled(each, run) for each in self._args]
-        return remote(*args, **{name: _filled(each, run) for name, each in self._kwargs.items()})
+        args = [_filled(arg, run) for arg in self._args]
+        return remote(*args, **{name: _filled(arg, run) for name, arg in self._kwargs.items()})
 
 
 class CompiledDAG:
-    """A graph that runs as often as it is told to: what experimental_compile() returns."""
+    """The result of experimental_compile(). It runs the graph without compiling it."""
 
     def __init__(self, node: DAGNode) -> None:
         self._node = node
 
     def execute(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the graph; returns what DAGNode.execute() does."""
+        """Run the graph, like DAGNode.execute()."""
         return self._node.execute(*args, **kwargs)
 
     async def execute_async(self, *args: Any, **kwargs: Any) -> Any:
-        """Do the same in a coroutine: the refs that it returns can be awaited."""
+        """Run the graph from a coroutine. The returned refs can be awaited."""
         return self._node.execute(*args, **kwargs)
 
     def teardown(self) -> None:
-        """Let go of nothing: actors end as all do, and a graph holds no other resources."""
+        """Do nothing. The graph holds no resources, and its actors exit with their last handle."""
 
     def visualize(self, *_args: Any, **_options: Any) -> NoReturn:
-        """Refuse to draw it."""
+        """Raise OptionError: zray cannot draw a graph before it runs."""
         raise errors.OptionError(
-            "zray draws no graph before it runs: `zray-node lineage` draws how a result came to be",
+            "zray cannot draw a graph before it runs: use `zray-node lineage` to draw a"
+            " result's lineage",
             option="visualize",
         )
 
 
 _INPUT = 0
-"""In a run: what execute() was given. No object has this identity."""
+"""The key of execute()'s arguments in a run. No object has this id()."""
 
 
 def _result(node: DAGNode, run: _Run) -> Any:
@@ -89,18 +86,18 @@ def _result(node: DAGNode, run: _Run) -> Any:
 
 
 def _filled(value: Any, run: _Run) -> Any:
-    """Return an argument with results in place of nodes, also within lists, tuples and dicts."""
+    """Replace the nodes in an argument with their results, also inside lists, tuples and dicts."""
     if isinstance(value, DAGNode):
         return _result(value, run)
     if type(value) in (list, tuple):
-        return type(value)(_filled(each, run) for each in value)
+        return type(value)(_filled(item, run) for item in value)
     if type(value) is dict:
-        return {key: _filled(each, run) for key, each in value.items()}
+        return {key: _filled(item, run) for key, item in value.items()}
     return value
 
 
 class FunctionNode(DAGNode):
-    """A task. Made by f.bind()."""
+    """A task in a graph, created by ``f.bind()``."""
 
     def __init__(self, remote: Callable[..., Any], args: Any, kwargs: Any) -> None:
         super().__init__(args, kwargs)
@@ -111,7 +108,7 @@ class FunctionNode(DAGNode):
 
 
 class ClassMethodNode(FunctionNode):
-    """A call of an actor. Those of one actor of the graph run in the order they were written in."""
+    """An actor call in a graph. The calls of one ClassNode run in the order they were bound."""
 
     def __init__(
         self, remote: Callable[..., Any], args: Any, kwargs: Any, *, actor: ClassNode | None = None
@@ -127,13 +124,13 @@ class ClassMethodNode(FunctionNode):
         while before is not None and id(before) not in run:
             earlier.append(before)
             before = before._before
-        for each in reversed(earlier):
-            _result(each, run)
+        for node in reversed(earlier):
+            _result(node, run)
         return super()._run(run)
 
 
 class ClassNode(FunctionNode):
-    """An actor. Made by Class.bind(); its methods have bind() too."""
+    """An actor in a graph, created by ``Class.bind()``. Its methods also have bind()."""
 
     def __init__(self, remote: Callable[..., Any], args: Any, kwargs: Any) -> None:
         super().__init__(remote, args, kwargs)
@@ -146,7 +143,7 @@ class ClassNode(FunctionNode):
 
 
 class _UnboundMethod:
-    """A method of an actor that is not there yet."""
+    """A method of an actor that has not been created yet."""
 
     def __init__(self, actor: ClassNode, name: str) -> None:
         self._actor = actor
@@ -154,32 +151,35 @@ class _UnboundMethod:
         self._options: dict[str, Any] = {}
 
     def options(self, **options: Any) -> _UnboundMethod:
-        made = _UnboundMethod(self._actor, self._name)
-        made._options = {**self._options, **options}
-        return made
+        method = _UnboundMethod(self._actor, self._name)
+        method._options = {**self._options, **options}
+        return method
 
     def bind(self, /, *args: Any, **kwargs: Any) -> ClassMethodNode:
-        """Return a call of it."""
         name, options = self._name, self._options
 
-        def remote(handle: Any, /, *given: Any, **named: Any) -> Any:
+        def remote(handle: Any, /, *call_args: Any, **call_kwargs: Any) -> Any:
             method = getattr(handle, name)
-            return (method.options(**options) if options else method).remote(*given, **named)
+            return (method.options(**options) if options else method).remote(
+                *call_args, **call_kwargs
+            )
 
         return ClassMethodNode(remote, (self._actor, *args), kwargs, actor=self._actor)
 
 
 class InputNode(DAGNode):
-    """What execute() will be given: the one argument, or node[0] and node.name of several.
+    """A placeholder for the arguments of execute().
 
-    Of one argument alone, node[key] and node.name are its own items and attributes.
+    If execute() gets one argument, the node stands for it, and ``node[key]`` and ``node.name``
+    select its items and attributes. If it gets several, ``node[0]`` and ``node.name`` select
+    positional and keyword arguments.
     """
 
     def __enter__(self) -> InputNode:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        """Nothing ends: `with InputNode() as given:` is how Ray's programs write it."""
+        """Do nothing. Ray programs write ``with InputNode() as inp:``."""
 
     def __getitem__(self, key: int | str) -> DAGNode:
         return _InputPart(key, operator.itemgetter(key))
@@ -193,8 +193,8 @@ class InputNode(DAGNode):
         args, kwargs = run[_INPUT]
         if len(args) != 1 or kwargs:
             raise TypeError(
-                f"execute() was given {len(args) + len(kwargs)} arguments, and the graph takes one:"
-                " name those it means with node[0] or node.name"
+                f"execute() was given {len(args) + len(kwargs)} arguments, and the graph"
+                " takes one: select arguments with node[0] or node.name"
             )
         return args[0]
 
@@ -209,21 +209,21 @@ class _InputPart(DAGNode):
         args, kwargs = run[_INPUT]
         if len(args) == 1 and not kwargs:
             return self._part(args[0])
-        given = args if isinstance(self._key, int) else kwargs
+        arguments = args if isinstance(self._key, int) else kwargs
         try:
-            return given[self._key]
+            return arguments[self._key]
         except (IndexError, KeyError):
             raise TypeError(f"execute() was not given the argument {self._key!r}") from None
 
 
 class MultiOutputNode(DAGNode):
-    """Several ends of one graph: execute() returns a list of what they come to."""
+    """A node that combines several outputs: execute() returns a list of their results."""
 
     def __init__(self, nodes: list[DAGNode] | tuple[DAGNode, ...]) -> None:
         super().__init__(tuple(nodes))
 
     def _run(self, run: _Run) -> Any:
-        return [_result(each, run) for each in self._args]
+        return [_result(node, run) for node in self._args]
 
 
 _import_hooks.as_package(

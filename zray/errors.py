@@ -1,57 +1,55 @@
-"""Every exception that zray raises, in four families by who is to blame.
+"""The exceptions that zray raises, in four families by the source of the fault.
 
-What    ZrayError
-        ├── UserError                   your code or your call is at fault
-        │   ├── TaskError               your task or method raised; the remote traceback is attached
-        │   ├── OptionError             also a ValueError: a wrong, unknown or refused option
-        │   │   ├── OptionTypeError     also a TypeError
-        │   │   ├── SessionExistsError  also a RuntimeError
-        │   │   └── RuntimeEnvSetupError
-        │   │       └── RuntimeEnvTypeError  also a TypeError
-        │   ├── SerializationError      also a TypeError: a value cannot be pickled or unpickled
-        │   ├── UnschedulableError      also a ValueError: no node can ever run it
-        │   │   ├── TaskUnschedulableError
-        │   │   ├── ActorUnschedulableError
-        │   │   └── UnknownResourceError
-        │   ├── ForkedProcessError      zray was used in a child made by os.fork
-        │   ├── NotInitializedError     zray.init has not been called
-        │   ├── ReentrantWaitError      a finalizer waits for what it has interrupted
-        │   ├── LoopWaitError           a callback waits for what its own loop has to bring
-        │   ├── DeadlockError           an actor waits for a call to itself
-        │   ├── NameTakenError          also a ValueError: an actor of that name lives
-        │   └── ActorNotFoundError      also a ValueError: no actor of that name lives
-        ├── ClusterError                the machines failed; see `retryable`
-        │   ├── WorkerCrashedError
-        │   ├── ActorError
-        │   │   ├── ActorDiedError
-        │   │   │   ├── ActorPlacementGroupRemovedError
-        │   │   │   └── ReplayError         a journaled actor cannot be brought back
-        │   │   └── ActorUnavailableError
-        │   ├── TaskCancelledError
-        │   ├── TaskPlacementGroupRemovedError
-        │   ├── GetTimeoutError         also a TimeoutError
-        │   ├── PendingCallsLimitError
-        │   ├── ObjectLostError
-        │   │   ├── OwnerDiedError
-        │   │   └── ObjectFreedError
-        │   ├── ObjectStoreFullError
-        │   │   └── OutOfDiskError
-        │   ├── OutOfMemoryError        also a MemoryError
-        │   ├── CollectiveError         a rank of a collective group is lost
-        │   ├── NodeDiedError
-        │   ├── NodeStartError          also a ConnectionError
-        │   ├── SecurityError
-        │   └── GcsError
-        │       ├── GcsCompactedError
-        │       ├── GcsUnavailableError
-        │       ├── GcsFencedError
-        │       └── GcsSessionLostError
-        ├── ProtocolError               bytes on a socket break the protocol
-        │   ├── LocalProtocolError      we were about to send them
-        │   └── RemoteProtocolError     a peer sent them
-        └── InternalError               a bug in zray, with the story of the thing it happened to
-Never   imports more of zray than exception_fields, or loses a field when pickled: a class takes its
-        message first and every other field by keyword with a default.
+ZrayError
+├── UserError                   your code or your call is at fault
+│   ├── TaskError               a task or method raised; the remote traceback is attached
+│   ├── OptionError             also a ValueError: an invalid or unsupported option
+│   │   ├── OptionTypeError     also a TypeError
+│   │   ├── SessionExistsError  also a RuntimeError
+│   │   └── RuntimeEnvSetupError
+│   │       └── RuntimeEnvTypeError  also a TypeError
+│   ├── SerializationError      also a TypeError: a value cannot be pickled or unpickled
+│   ├── UnschedulableError      also a ValueError: no node can ever run the task or actor
+│   │   ├── TaskUnschedulableError
+│   │   ├── ActorUnschedulableError
+│   │   └── UnknownResourceError
+│   ├── ForkedProcessError      zray was used in a forked child process
+│   ├── NotInitializedError     zray.init() has not been called
+│   ├── ReentrantWaitError      a finalizer or signal handler blocked inside zray
+│   ├── LoopWaitError           a blocking call would stop the event loop
+│   ├── DeadlockError           an actor waits for a call to itself
+│   ├── NameTakenError          also a ValueError: a live actor has that name
+│   └── ActorNotFoundError      also a ValueError: no live actor has that name
+├── ClusterError                a process or node failed; see `retryable`
+│   ├── WorkerCrashedError
+│   ├── ActorError
+│   │   ├── ActorDiedError
+│   │   │   ├── ActorPlacementGroupRemovedError
+│   │   │   └── ReplayError         a journaled actor cannot be recovered
+│   │   └── ActorUnavailableError
+│   ├── TaskCancelledError
+│   ├── TaskPlacementGroupRemovedError
+│   ├── GetTimeoutError         also a TimeoutError
+│   ├── PendingCallsLimitError
+│   ├── ObjectLostError
+│   │   ├── OwnerDiedError
+│   │   └── ObjectFreedError
+│   ├── ObjectStoreFullError
+│   │   └── OutOfDiskError
+│   ├── OutOfMemoryError        also a MemoryError
+│   ├── CollectiveError         a rank of a collective group was lost
+│   ├── NodeDiedError
+│   ├── NodeStartError          also a ConnectionError
+│   ├── SecurityError
+│   └── GcsError
+│       ├── GcsCompactedError
+│       ├── GcsUnavailableError
+│       ├── GcsFencedError
+│       └── GcsSessionLostError
+├── ProtocolError               a message violates the wire protocol
+│   ├── LocalProtocolError      this process tried to send it
+│   └── RemoteProtocolError     a peer sent it
+└── InternalError               a bug in zray
 """
 
 from __future__ import annotations
@@ -62,21 +60,26 @@ from ._exception_fields import by_rays_name, mix, one_line, user_traceback
 
 
 class ZrayError(Exception):
-    """Root of every exception that zray itself raises.
+    """The base class of all exceptions that zray raises.
 
-    Who acts: see the family. What to do: catch this class to catch all of zray's errors at once.
+    Who acts: it depends on the subclass. What to do: catch this class to handle any zray error.
     """
 
     def __init__(self, message: str = "") -> None:
-        """Keep `message`, which says what happened, where, why and what to do."""
+        """Store a message that says what happened, why, and what to do.
+
+        To survive pickling, every subclass takes the message first and all other fields as keywords
+        with defaults.
+        """
         super().__init__(message)
 
     __getattr__ = by_rays_name
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Rebuild from the message, then restore every field.
+        """Rebuild the error from its message, and then restore every field.
 
-        OSError, an ancestor of GetTimeoutError, has one that drops fields of two arguments.
+        This overrides OSError.__reduce__, which GetTimeoutError would inherit and which can drop
+        fields.
         """
         return (type(self), self.args, self.__dict__)
 
@@ -85,19 +88,18 @@ class ZrayError(Exception):
 
 
 class UserError(ZrayError):
-    """Your code raised, or you asked zray for something that it cannot do.
+    """Your code raised an exception, or made a request that zray cannot fulfill.
 
-    Who acts: the author of the program. What to do: fix the call that the message names; a retry
-    without a change fails in the same way.
+    Who acts: the program's author. What to do: fix the call that the message names. Retrying it
+    unchanged fails in the same way.
     """
 
 
 class TaskError(UserError):
-    """A task or an actor method raised an exception; its remote traceback is attached.
+    """A task or actor method raised an exception. The remote traceback is attached.
 
-    Who acts: the author of the function. What to do: read the traceback, whose innermost frames
-    are yours; catch either TaskError or the type that the function raised, because what `get`
-    raises is both (see `as_instanceof_cause`).
+    Who acts: the function's author. What to do: read the remote traceback. You can catch either
+    TaskError or the original exception type, because `get` raises an instance of both.
     """
 
     def __init__(
@@ -110,15 +112,15 @@ class TaskError(UserError):
         pid: int = 0,
         node_id: str = "",
     ) -> None:
-        """Describe one failed call.
+        """Describe a failed task or call.
 
         Args:
             summary: the exception in one line, such as "ValueError: bad shape".
-            function_name: qualified name of the function or method that raised.
-            traceback_text: the remote traceback, formatted, without frames of zray.
-            cause: the exception itself, or None where it cannot be pickled.
-            pid: process id of the worker that ran the call.
-            node_id: hexadecimal id of that worker's node.
+            function_name: the qualified name of the function or method that raised.
+            traceback_text: the formatted remote traceback, without zray's frames.
+            cause: the original exception, or None if it cannot be pickled.
+            pid: the process id of the worker.
+            node_id: the hexadecimal id of the worker's node.
         """
         super().__init__(summary)
         self.summary = summary
@@ -132,13 +134,13 @@ class TaskError(UserError):
     def from_exception(
         cls, error: BaseException, *, function_name: str, pid: int, node_id: str
     ) -> TaskError:
-        """Wrap `error` where it was caught, with its traceback reduced to the user's frames.
+        """Wrap a caught exception, with its traceback reduced to the user's frames.
 
-        An error that is a TaskError already (a nested task failed and `get` raised it here) keeps
-        its own cause, so that the type the user catches is the innermost one at any depth.
+        If `error` is already a TaskError, from a nested task, the new error keeps its cause. The
+        caller can therefore catch the innermost exception type at any depth.
         """
         if isinstance(error, TaskError):
-            # Itself, as the user's exception may have fields of these names.
+            # Read the plain TaskError: the user's exception may shadow these fields.
             report: TaskError = vars(error).get("task_error", error)
             summary, cause = report.summary, report.cause
         else:
@@ -153,11 +155,11 @@ class TaskError(UserError):
         )
 
     def without_cause(self, reason: str) -> TaskError:
-        """Return a copy that tells of an exception which itself can't be had.
+        """Return a copy for the case that the original exception cannot be transferred.
 
         Args:
-            reason: why it could not be pickled, or not be unpickled. A note of the copy says it,
-                and its cause, a SerializationError.
+            reason: the reason why pickling or unpickling failed. It appears in a note and in the
+                copy's cause, which is a SerializationError.
         """
         text = f"The exception object itself did not reach you ({reason})"
         copy = TaskError(
@@ -172,85 +174,83 @@ class TaskError(UserError):
         return copy
 
     def as_instanceof_cause(self) -> TaskError:
-        """Return an error that is both a TaskError and an instance of the cause's own class.
+        """Return an error that is an instance of both TaskError and the cause's class.
 
-        `except ValueError` and `except TaskError` then both catch it. It is the plain TaskError
-        where a mixed class is of no use (the cause is one of zray's own errors), would do harm
-        (SystemExit would end the caller without a word) or cannot be made.
+        Both `except ValueError` and `except TaskError` then catch it. The plain TaskError is
+        returned if the cause is one of zray's own errors, if it would silently end the caller
+        (SystemExit), or if the classes cannot be combined.
         """
         cause = self.cause
-        both = SerializationError, TaskCancelledError
-        is_ours = isinstance(cause, ZrayError) and not isinstance(cause, both)
-        if cause is None or is_ours or isinstance(cause, (SystemExit, GeneratorExit)):
+        mixable = SerializationError, TaskCancelledError
+        is_zray_error = isinstance(cause, ZrayError) and not isinstance(cause, mixable)
+        if cause is None or is_zray_error or isinstance(cause, (SystemExit, GeneratorExit)):
             return self
         try:
             mixed: TaskError = mix(self, cause)
-        except TypeError:  # It can't have subclasses, or its memory layout allows no second base.
+        except TypeError:  # The class is final, or its memory layout conflicts.
             return self
         return mixed
 
     def __str__(self) -> str:
-        """The headline, then the remote traceback."""
-        where = f" (pid {self.pid}, node {self.node_id[:8]})" if self.pid else ""
-        headline = f"{self.function_name or 'a task'}{where} raised {self.summary}"
+        location = f" (pid {self.pid}, node {self.node_id[:8]})" if self.pid else ""
+        headline = f"{self.function_name or 'a task'}{location} raised {self.summary}"
         return f"{headline}\n\n{self.traceback_text}" if self.traceback_text else headline
 
 
 class OptionError(UserError, ValueError):
-    """An option is unknown, has a wrong value, or is one that this release does not offer.
+    """An option is unknown, has an invalid value, or is not supported by this release.
 
-    Who acts: the author of the call. What to do: change or drop the option that the message names.
+    Who acts: the program's author. What to do: change or remove the option that the message names.
     """
 
     def __init__(self, message: str = "", *, option: str = "") -> None:
-        """Name the offending `option` beside the message."""
         super().__init__(message)
         self.option = option
 
 
 class OptionTypeError(OptionError, TypeError):
-    """An option has a value of a type that it can't have.
+    """An option has a value of the wrong type.
 
-    Who acts: the author of the call. What to do: write what the message asks for.
+    Who acts: the program's author. What to do: pass the type that the message names.
     """
 
 
 class SessionExistsError(OptionError, RuntimeError):
-    """This process has a session already.
+    """This process already has a zray session.
 
-    Who acts: the author of the program. What to do: call zray.shutdown() first, or pass
+    Who acts: the program's author. What to do: call zray.shutdown() first, or pass
     ignore_reinit_error=True to zray.init().
     """
 
 
 class RuntimeEnvSetupError(OptionError):
-    """What a runtime_env asks for is not offered here, or could not be made where work was to run.
+    """A runtime_env is not supported, or could not be set up on the node that needs it.
 
-    Who acts: the author of the runtime_env. What to do: read what the installer has said, which is
-    in the message; mend the requirements, or whatever kept the node from reaching its index.
+    Who acts: the program's author. What to do: read the installer's output in the message. Fix the
+    requirements, or the node's access to the package index.
     """
 
 
 class RuntimeEnvTypeError(RuntimeEnvSetupError, TypeError):
-    """A part of a runtime_env is of a type that it can't have.
+    """A field of a runtime_env has the wrong type.
 
-    Who acts: the author of the runtime_env. What to do: write what the message asks for.
+    Who acts: the program's author. What to do: pass the type that the message names.
     """
 
 
 class SerializationError(UserError, TypeError):
-    """A function, argument, result or exception cannot be pickled, or not be unpickled there.
+    """A function, argument, result or exception cannot be pickled or unpickled.
 
-    Who acts: the author of the value. What to do: leave out what cannot travel (locks, sockets,
-    open files), create it inside the task, or run zray.util.inspect_serializability to find it.
+    Who acts: the program's author. What to do: create unpicklable objects (locks, sockets, open
+    files) inside the task. zray.util.inspect_serializability() finds them.
     """
 
 
 class UnschedulableError(UserError, ValueError):
-    """The node could never meet the resources asked for, even idle, and no other one can join.
+    """The node cannot provide the requested resources even when idle, and no other can join.
 
-    Who acts: the author of the call, or who runs the node. What to do: ask for less, or start a
-    node that has enough.
+    Who acts: the program's author or the operator. What to do: request fewer resources, or start a
+    larger node.
     """
 
     def __init__(
@@ -260,12 +260,12 @@ class UnschedulableError(UserError, ValueError):
         request: dict[str, float] | None = None,
         capacity: dict[str, float] | None = None,
     ) -> None:
-        """Describe what was asked for and what there is.
+        """Describe the request and the capacity.
 
         Args:
-            message: what cannot run and which resource is short.
-            request: the resources asked for, by name, in whole units.
-            capacity: what the best node has in total, by name, in whole units.
+            message: the task or actor, and the resource that is insufficient.
+            request: the requested resources by name, in whole units.
+            capacity: the total resources of the best node by name, in whole units.
         """
         super().__init__(message)
         self.request = dict(request or {})
@@ -273,91 +273,87 @@ class UnschedulableError(UserError, ValueError):
 
 
 class TaskUnschedulableError(UnschedulableError):
-    """A task asks for more than the node has, or for a node or bundle that there is not.
+    """A task requests more resources than the node has, or a node or bundle that does not exist.
 
-    Who acts: the author of the task. What to do: lower its num_cpus, num_gpus, memory or resources.
+    Who acts: the program's author. What to do: lower num_cpus, num_gpus, memory or resources.
     """
 
 
 class ActorUnschedulableError(UnschedulableError):
-    """An actor asks for more than the node has, or for a node or bundle that there is not.
+    """An actor requests more resources than the node has, or a node or bundle that does not exist.
 
-    Who acts: the author of the actor. What to do: lower its num_cpus, num_gpus, memory or
-    resources.
+    Who acts: the program's author. What to do: lower num_cpus, num_gpus, memory or resources.
     """
 
 
 class UnknownResourceError(UnschedulableError):
-    """A custom resource is asked for that no node offers under that name.
+    """No node offers the requested custom resource.
 
-    Who acts: the author of the call. What to do: correct the name, or offer the resource with
+    Who acts: the program's author. What to do: correct the name, or declare the resource with
     zray.init(resources={...}) or `zray-node start --resources`.
     """
 
 
 class ForkedProcessError(UserError):
-    """zray was used in a child process made by os.fork from a process that uses zray.
+    """A forked child process tried to use its parent's zray session.
 
-    Who acts: the author of the program. What to do: call zray.init in the child first, or start the
-    child with the "spawn" method; sockets and threads of the parent do not survive a fork.
+    Who acts: the program's author. What to do: call zray.init() in the child first, or use the
+    "spawn" start method. The parent's sockets and threads do not survive a fork.
     """
 
 
 class NotInitializedError(UserError):
-    """The call needs a running session, and there is none in this process.
+    """The call needs a zray session, and this process has none.
 
-    Who acts: the author of the program. What to do: call zray.init first, or again after shutdown.
+    Who acts: the program's author. What to do: call zray.init(), and call it again after shutdown.
     """
 
 
 class ReentrantWaitError(UserError):
-    """A finalizer or a signal's handler waits for zray in the middle of zray's own work.
+    """A finalizer or signal handler interrupted zray and then made a blocking zray call.
 
-    Who acts: the author of the finalizer or handler. What to do: call .remote() there and leave the
-    waiting to the program; the thread can't go on with what would end the wait.
+    Who acts: the program's author. What to do: only call .remote() there, and wait for the result
+    in the main program. The interrupted thread cannot do the work that would end the wait.
     """
 
 
 class LoopWaitError(UserError):
-    """A callback or method that runs in the program's own loop waits for zray without a timeout.
+    """Code that runs in the program's event loop made a blocking zray call without a timeout.
 
-    Who acts: the author of the callback or method. What to do: `await` the ref, or take its value
-    in a callback of ref.add_done_callback(); a wait there would stop the loop, which has to bring
-    what is awaited.
+    Who acts: the program's author. What to do: `await` the ref, or use ref.add_done_callback().
+    Blocking would stop the loop that has to deliver the result.
     """
 
 
 class DeadlockError(UserError):
     """A method waits for a call to its own actor, which runs one call at a time.
 
-    Who acts: the author of the method. What to do: call the method on `self`, return the ObjectRef
+    Who acts: the program's author. What to do: call the method on `self`, return the ObjectRef
     without waiting, or make the actor async.
     """
 
 
 class NameTakenError(UserError, ValueError):
-    """An actor (or a placement group) of this name lives in the namespace already.
+    """A live actor or placement group in the namespace already has this name.
 
-    Who acts: the author of the call. What to do: take another name, or pass get_if_exists=True to
-    be given the one that lives.
+    Who acts: the program's author. What to do: choose another name, or pass get_if_exists=True to
+    get the existing actor.
     """
 
     def __init__(self, message: str = "", *, name: str = "", namespace: str = "") -> None:
-        """Name the actor's `name` and `namespace` beside the message."""
         super().__init__(message)
         self.name = name
         self.namespace = namespace
 
 
 class ActorNotFoundError(UserError, ValueError):
-    """No actor of this name lives in the namespace.
+    """No live actor in the namespace has this name.
 
-    Who acts: the author of the call. What to do: check the spelling and the namespace; an actor
-    that is not detached ends with the driver that made it.
+    Who acts: the program's author. What to do: check the name and the namespace. An actor that is
+    not detached exits with the driver that created it.
     """
 
     def __init__(self, message: str = "", *, name: str = "", namespace: str = "") -> None:
-        """Name the `name` and `namespace` that were looked for beside the message."""
         super().__init__(message)
         self.name = name
         self.namespace = namespace
@@ -367,21 +363,21 @@ class ActorNotFoundError(UserError, ValueError):
 
 
 class ClusterError(ZrayError):
-    """A process, a node or the cluster failed, or is out of some means.
+    """A process, a node or the cluster failed or ran out of a resource.
 
-    Who acts: who runs the cluster, or a retry. What to do: when `retryable` is true, the same
-    operation may succeed if it is tried again unchanged; when false, it cannot.
+    Who acts: the operator, or the caller by retrying. What to do: check `retryable`. If it is true,
+    the same operation may succeed when it is repeated.
     """
 
     retryable: ClassVar[bool] = False
 
 
 class WorkerCrashedError(ClusterError):
-    """The worker process that ran the task died, and max_retries is used up.
+    """The worker that ran the task died, and the task has no retries left.
 
-    Who acts: the author of the task if it killed its process (segfault, os._exit), else who runs
-    the machine (out of memory, signals). What to do: read the exit reason in the message, then
-    retry, or raise max_retries.
+    Who acts: the task's author if it crashed the process (segfault, os._exit), and otherwise the
+    operator (out of memory, signals). What to do: read the exit reason in the message, and then
+    retry or increase max_retries.
     """
 
     retryable: ClassVar[bool] = True
@@ -389,14 +385,14 @@ class WorkerCrashedError(ClusterError):
     def __init__(
         self, message: str = "", *, pid: int = 0, exit_code: int | None = None, attempts: int = 0
     ) -> None:
-        """Describe the last death.
+        """Describe the last failed attempt.
 
         Args:
-            message: what died and how.
-            pid: process id of the worker.
-            exit_code: its exit status; negative is the number of the signal that killed it, None
-                is unknown.
-            attempts: how many times the task was started.
+            message: the task, and how its worker died.
+            pid: the process id of the worker.
+            exit_code: the worker's exit status, the negated signal number if it was killed, or None
+                if unknown.
+            attempts: the number of times that the task was started.
         """
         super().__init__(message)
         self.pid = pid
@@ -405,130 +401,129 @@ class WorkerCrashedError(ClusterError):
 
 
 class ActorError(ClusterError):
-    """An actor cannot answer a call.
+    """An actor cannot complete a call.
 
-    Who acts: see the subclass. What to do: catch this class to handle both a dead actor and one
-    that is out of reach.
+    Who acts: it depends on the subclass. What to do: catch this class to handle both dead and
+    unreachable actors.
     """
 
     def __init__(self, message: str = "", *, actor_id: str = "", reason: str = "") -> None:
-        """Give the actor's id in hexadecimal, and in one line why it is dead or unreachable."""
+        """Store the actor's hexadecimal id and a one-line reason."""
         super().__init__(message)
         self.actor_id = actor_id
         self.reason = reason
 
 
 class ActorDiedError(ActorError):
-    """The actor is dead for good: killed, ended, failed in __init__, or out of restarts.
+    """The actor is dead: it was killed, exited, failed in __init__ or ran out of restarts.
 
-    Who acts: the author of the program. What to do: read `reason`, make a new actor, and give it
-    max_restarts if it should come back by itself.
+    Who acts: the program's author. What to do: read `reason` and create a new actor. Set
+    max_restarts if it should restart automatically.
     """
 
 
 class ReplayError(ActorDiedError):
-    """An actor can't come back as it was.
+    """The state of a journaled actor cannot be recovered.
 
-    Who acts: the author of its class. What to do: read `reason`. A class whose outcomes depend on
-    files, the network or datetime.now() needs recovery="state".
+    Who acts: the class's author. What to do: read `reason`. If the class's results depend on files,
+    the network or datetime.now(), use recovery="state".
     """
 
 
 class ActorPlacementGroupRemovedError(ActorDiedError):
-    """The actor is dead because the placement group that it lived in was removed.
+    """The actor died because its placement group was removed.
 
-    Who acts: who removed it. What to do: make the actor in another group, or in none.
+    Who acts: the program that removed the group. What to do: create the actor in another group, or
+    without one.
     """
 
 
 class ActorUnavailableError(ActorError):
-    """The actor is out of reach or restarting; the call may or may not have run.
+    """The actor is unreachable or restarting. The call may or may not have run.
 
-    Who acts: the caller. What to do: call again if running twice does no harm, or set
-    max_task_retries so that zray does so.
+    Who acts: the caller. What to do: if the call is idempotent, repeat it, or set max_task_retries
+    so that zray does.
     """
 
     retryable: ClassVar[bool] = True
 
 
 class TaskCancelledError(ClusterError):
-    """The task was cancelled before it gave a result. Of one that ran `get` raises a TaskError too.
+    """The task was cancelled before it finished. If it had started, the error is also a TaskError.
 
-    Who acts: whoever called zray.cancel. What to do: nothing, or submit the task anew.
+    Who acts: the caller of zray.cancel(). What to do: nothing, or submit the task again.
     """
 
     def __init__(self, message: str = "", *, task_id: str = "", had_begun: bool = False) -> None:
-        """Name the hexadecimal `task_id` beside the message, and whether it had begun."""
+        """Store the task's hexadecimal id and whether it had started."""
         super().__init__(message)
         self.task_id, self.had_begun = task_id, had_begun
 
 
 class TaskPlacementGroupRemovedError(ClusterError):
-    """The task did not finish because the placement group that it is to run in was removed.
+    """The task did not finish because its placement group was removed.
 
-    Who acts: who removed it. What to do: get() its results before you remove the group.
+    Who acts: the program that removed the group. What to do: get() the results before removing it.
     """
 
 
 class GetTimeoutError(ClusterError, TimeoutError):
-    """`get` gave up waiting; the task itself goes on.
+    """`get` timed out. The task keeps running.
 
-    Who acts: the caller. What to do: get the same ref again, wait longer, or cancel it.
+    Who acts: the caller. What to do: get the same ref again, use a longer timeout, or cancel it.
     """
 
     retryable: ClassVar[bool] = True
 
     def __init__(self, message: str = "", *, timeout_s: float = 0.0) -> None:
-        """Name how long was waited, in seconds, beside the message."""
         super().__init__(message)
         self.timeout_s = timeout_s
 
 
 class PendingCallsLimitError(ClusterError):
-    """The actor has max_pending_calls calls of this caller waiting; this one was not sent.
+    """The call was not sent, because this caller already has max_pending_calls calls pending.
 
-    Who acts: the caller. What to do: get some of the earlier results first, then call again.
+    Who acts: the caller. What to do: wait for some earlier results, and then call again.
     """
 
     retryable: ClassVar[bool] = True
 
     def __init__(self, message: str = "", *, limit: int = 0) -> None:
-        """Name the `limit`, in calls, beside the message."""
         super().__init__(message)
         self.limit = limit
 
 
 class ObjectLostError(ClusterError):
-    """Every copy of the object is gone and it cannot be made again; the message says why.
+    """All copies of the object are lost, and lineage reconstruction is impossible.
 
-    Who acts: the caller. What to do: submit the task again, or put the value again, for a new ref.
+    Who acts: the caller. What to do: read the reason in the message. Submit the task or put the
+    value again to get a new ref.
     """
 
     def __init__(self, message: str = "", *, object_id: str = "") -> None:
-        """Name the hexadecimal `object_id` beside the message."""
         super().__init__(message)
         self.object_id = object_id
 
 
 class OwnerDiedError(ObjectLostError):
-    """The process that owned the object died before its value had another home.
+    """The process that owned the object died before the value was stored anywhere else.
 
-    Who acts: the caller. What to do: make the object in a process that outlives its readers.
+    Who acts: the caller. What to do: create the object in a process that outlives its readers.
     """
 
 
 class ObjectFreedError(ObjectLostError):
-    """The object was freed by an explicit call while a ref to it remained.
+    """The object was freed explicitly while a ref to it remained.
 
-    Who acts: the author of the program. What to do: free an object only after its last use.
+    Who acts: the program's author. What to do: free an object only after its last use.
     """
 
 
 class ObjectStoreFullError(ClusterError):
-    """The shared-memory store has no room: all of it is pinned by readers, or cannot be spilled.
+    """The object store is full, and its objects are pinned by readers or cannot be spilled.
 
-    Who acts: the author of the program or who runs the node. What to do: drop the refs and arrays
-    that the message lists, or start the node with a larger object_store_memory.
+    Who acts: the program's author or the operator. What to do: drop the refs and arrays that the
+    message lists, or start the node with a larger object_store_memory.
     """
 
     retryable: ClassVar[bool] = True
@@ -536,113 +531,112 @@ class ObjectStoreFullError(ClusterError):
     def __init__(
         self, message: str = "", *, wanted_bytes: int = 0, capacity_bytes: int = 0
     ) -> None:
-        """Name the size of what found no room, and of the store, beside the message."""
         super().__init__(message)
         self.wanted_bytes = wanted_bytes
         self.capacity_bytes = capacity_bytes
 
 
 class OutOfDiskError(ObjectStoreFullError):
-    """The store is full and the disk it spills to is full as well.
+    """Both the object store and the disk that it spills to are full.
 
-    Who acts: who runs the node. What to do: free disk space or name another spill directory.
+    Who acts: the operator. What to do: free disk space, or choose another spill directory.
     """
 
 
 class OutOfMemoryError(ClusterError, MemoryError):
-    """There is no memory for a value, or a worker was killed because the machine has none left.
+    """A value does not fit in memory, or a worker was killed because the machine ran out of it.
 
-    Who acts: the author of the task. What to do: use less memory, run fewer at a time, or state
-    memory= so that fewer are placed together.
+    Who acts: the task's author. What to do: use less memory, run fewer tasks at a time, or set
+    memory= so that the scheduler places fewer on one node.
     """
 
     retryable: ClassVar[bool] = True
 
 
 class CollectiveError(ClusterError):
-    """A rank of a collective group died or did not come, so its operation has ended for all.
+    """A rank of a collective group died or never joined, so the operation failed on all ranks.
 
-    Who acts: the author of the program. What to do: call init_collective_group again in all ranks.
+    Who acts: the program's author. What to do: call init_collective_group() again on all ranks.
     """
 
     retryable: ClassVar[bool] = True
 
     def __init__(self, message: str = "", *, group_name: str = "", rank: int = -1) -> None:
-        """Name the group, and the `rank` that it was lost for, beside the message."""
+        """Store the group's name and the rank that was lost."""
         super().__init__(message)
         self.group_name = group_name
         self.rank = rank
 
 
 class NodeDiedError(ClusterError):
-    """The node process that this driver or worker belongs to is gone.
+    """The node of this driver or worker has died.
 
-    Who acts: who runs the node. What to do: read the node's log, start it again, and call
-    zray.init again.
+    Who acts: the operator. What to do: read the node's log, restart the node, and call zray.init()
+    again.
     """
 
     retryable: ClassVar[bool] = True
 
     def __init__(self, message: str = "", *, node_id: str = "") -> None:
-        """Name the hexadecimal `node_id` beside the message."""
         super().__init__(message)
         self.node_id = node_id
 
 
 class NodeStartError(ClusterError, ConnectionError):
-    """A node could not be started or joined; its own last words are in the message.
+    """A node could not be started or joined. The message includes the node's last output.
 
-    Who acts: who runs the node. What to do: mend what the message names, then start it again.
+    Who acts: the operator. What to do: fix the problem that the message names, and start it again.
     """
 
 
 class SecurityError(ClusterError):
-    """Keys are missing or unsafe, or a port would stand open to strangers.
+    """Keys are missing or unsafe, or a port would accept unauthenticated peers.
 
-    Who acts: who runs the cluster. What to do: what the message says; no retry helps before.
+    Who acts: the operator. What to do: follow the instructions in the message. Retrying does not
+    help.
     """
 
 
 class GcsError(ClusterError):
-    """The control store refused or could not do what was asked.
+    """The global control store (GCS) rejected a request or could not complete it.
 
-    Who acts: see the subclass. What to do: catch this class to handle all of them.
+    Who acts: it depends on the subclass. What to do: catch this class to handle any GCS error.
     """
 
 
 class GcsCompactedError(GcsError):
-    """A watch asked for changes from a revision that is no longer kept.
+    """A watch requested changes from a revision that has been compacted.
 
-    Who acts: the watcher. What to do: read the whole range, then watch from the revision read.
+    Who acts: the watcher. What to do: read the whole range, and watch from the revision of that
+    read.
     """
 
     def __init__(self, message: str = "", *, oldest_revision: int = 0) -> None:
-        """Name the oldest revision that is still kept beside the message."""
         super().__init__(message)
         self.oldest_revision = oldest_revision
 
 
 class GcsUnavailableError(GcsError):
-    """The control store does not answer.
+    """The GCS does not respond.
 
-    Who acts: who runs the cluster. What to do: retry; if it lasts, look at the store's processes.
+    Who acts: the operator. What to do: retry. If the error persists, check the GCS processes.
     """
 
     retryable: ClassVar[bool] = True
 
 
 class GcsFencedError(GcsError):
-    """The GCS has declared this life of the node dead, and does nothing for it any more.
+    """The GCS has declared this incarnation of the node dead and rejects its requests (fencing).
 
-    Who acts: the node. What to do: end its actors, then join again as a new incarnation.
+    Who acts: the node. What to do: stop its actors, and rejoin as a new incarnation.
     """
 
 
 class GcsSessionLostError(GcsError):
-    """The GCS does not know this session (any more), so a command may or may not have happened.
+    """The GCS does not know this session, so a command may or may not have been applied.
 
-    Who acts: the node. What to do: join again, read what the command was to change, and repeat
-    it where that is needed.
+    Who acts: the node. What to do: rejoin, read the affected state, and repeat the command if
+    necessary.
     """
 
 
@@ -650,29 +644,30 @@ class GcsSessionLostError(GcsError):
 
 
 class ProtocolError(ZrayError):
-    """Bytes on a socket break zray's protocol.
+    """A message violates zray's wire protocol.
 
-    Who acts: see the subclass, which says whose bytes. What to do: catch this class for both.
+    Who acts: the sender, which the subclass identifies. What to do: catch this class to handle both
+    cases.
     """
 
 
 class LocalProtocolError(ProtocolError):
-    """This process was about to send a message that the protocol forbids; it was not sent.
+    """This process tried to send an invalid message, which was not sent.
 
-    Who acts: the author of the code that builds the message. What to do: keep to the limits that
-    the message names.
+    Who acts: the author of the code that builds the message. What to do: respect the limits that
+    the error names.
     """
 
 
 class RemoteProtocolError(ProtocolError):
-    """A peer sent bytes that are no message; they were dropped.
+    """A peer sent an invalid message, which was dropped.
 
-    Who acts: who runs the peer. What to do: give every process the same release of zray, and let
-    nothing else speak to its sockets.
+    Who acts: the peer's operator. What to do: run the same zray release in every process, and keep
+    other programs off zray's sockets.
     """
 
     def __init__(self, message: str = "", *, peer: str = "") -> None:
-        """Name the `peer`, as an address or an id, beside the message."""
+        """Store the peer's address or id."""
         super().__init__(message)
         self.peer = peer
 
@@ -681,29 +676,29 @@ class RemoteProtocolError(ProtocolError):
 
 
 class InternalError(ZrayError):
-    """An invariant of zray does not hold: this is a bug in zray.
+    """An internal invariant was violated. This is a bug in zray.
 
-    Who acts: the authors of zray. What to do: report it together with the story below the message.
+    Who acts: zray's maintainers. What to do: report the error with the event history that follows
+    the message.
     """
 
     def __init__(self, message: str = "", *, story: tuple[str, ...] = ()) -> None:
-        """Describe the broken invariant.
+        """Describe the violated invariant.
 
         Args:
-            message: what was expected and what was found.
-            story: the recent events of the thing concerned, one line each, oldest first.
+            message: the expected and the actual state.
+            story: the recent events of the affected entity, one line each, oldest first.
         """
         super().__init__(message)
         self.story = tuple(story)
 
     def __str__(self) -> str:
-        """The message, whose bug it is, and the story."""
         lines = [f"{super().__str__()} (this is a bug in zray: please report it with this text)"]
         return "\n  ".join([*lines, *self.story])
 
 
-# ---------------------------------------------------------------------------------------- no error
+# ----------------------------------------------------------------------------------- control flow
 
 
 class ActorExit(SystemExit):
-    """Ends the actor that raises it: see zray.actor.exit_actor()."""
+    """Raised by zray.actor.exit_actor() to exit the current actor."""

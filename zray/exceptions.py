@@ -1,9 +1,7 @@
-"""zray's exceptions under the names that Ray gives them, beside our own.
+"""zray's exceptions, under both their own names and Ray's.
 
-What    Each class of zray.errors, and for every exception name of Ray that has a counterpart here
-        an alias of that same class, so that `except ray.exceptions.X` catches what it should.
-Never   defines a class; gives a name without a counterpart any meaning: asking for one raises
-        AttributeError with the reason.
+Each of Ray's names is an alias of the matching class in zray.errors, so existing ``except`` clauses
+keep working. A name that has no counterpart raises AttributeError with the reason.
 """
 
 from __future__ import annotations
@@ -76,15 +74,15 @@ LocalRayletDiedError = NodeDiedError
 TaskPlacementGroupRemoved = TaskPlacementGroupRemovedError
 PendingCallsLimitExceeded = PendingCallsLimitError
 UnserializableException = SerializationError
-OufOfBandObjectRefSerializationException = SerializationError  # Written so in Ray.
-# One reason fewer to tell apart: the value is gone, and the message says how it went.
+OufOfBandObjectRefSerializationException = SerializationError  # Ray's spelling.
+# zray has one class for all lost objects. The message gives the reason.
 ObjectFetchTimedOutError = ObjectLostError
 ObjectReconstructionFailedError = ObjectLostError
 ObjectReconstructionFailedMaxAttemptsExceededError = ObjectLostError
 ObjectReconstructionFailedLineageEvictedError = ObjectLostError
-# Who shows no key that a node knows is not let in; there is no other kind of login.
+# Keys are zray's only form of authentication.
 AuthenticationError = SecurityError
-# An object freed while a ref to it lives is a bug of the runtime, whoever meets it.
+# Freeing an object that still has references is a bug in zray.
 ReferenceCountingAssertionError = InternalError
 
 _NOT_HERE = {
@@ -173,7 +171,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> NoReturn:
-    """Say why a name that Ray has is missing here."""
+    """Explain why a name from Ray is missing."""
     if name in _NOT_HERE:
         raise AttributeError(f"zray.exceptions has no {name}: {_NOT_HERE[name]}", name=name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name)

@@ -1,8 +1,4 @@
-"""free(): give the memory of values back although references to them remain.
-
-What    What Ray's programs call as ray.internal.free().
-Never   takes a value from other processes that refer to it, or from arrays that show it.
-"""
+"""free(), the counterpart of ray.internal.free()."""
 
 from __future__ import annotations
 
@@ -16,14 +12,15 @@ from zray.serialization.exceptions import encode_exception
 
 
 def free(object_refs: ObjectRef[Any] | Sequence[ObjectRef[Any]], local_only: bool = False) -> None:
-    """Give up the values of these refs: getting one raises ObjectFreedError from now on.
+    """Release the values of these refs. Getting one of them then raises ObjectFreedError.
 
-    In zray the memory goes with the last reference, so few programs need this. A ref that was freed
-    is another one from then on: it is not found any more where it was the key of a dict.
+    Few programs need this function, because reference counting frees an object with its last ref.
+    Other processes that hold a ref, and arrays that view the value, keep it alive. Freeing a ref
+    changes its hash, so it can no longer be found as a dict key.
 
     Args:
-        object_refs: one, or a list of them.
-        local_only: taken for Ray's programs: other processes keep what they refer to in any case.
+        object_refs: an ObjectRef or a list of them.
+        local_only: ignored. The call never affects other processes.
     """
     del local_only
     refs = [object_refs] if isinstance(object_refs, ObjectRef) else list(object_refs)
@@ -31,15 +28,15 @@ def free(object_refs: ObjectRef[Any] | Sequence[ObjectRef[Any]], local_only: boo
         if not isinstance(ref, ObjectRef):
             raise TypeError(f"zray.internal.free() takes ObjectRefs, not {ref!r}")
     for ref in refs:
-        client, identity = ref.client, ref.hex()
+        client, object_id = ref.client, ref.hex()
         error = errors.ObjectFreedError(
-            f"object {identity} was freed by zray.internal.free(): free it after its last use",
-            object_id=identity,
+            f"object {object_id} was freed by zray.internal.free(): free it after its last use",
+            object_id=object_id,
         )
-        found = outcome.error(encode_exception(error, where="free"))
+        freed_outcome = outcome.error(encode_exception(error, where="free"))
         with client.lock:
             number = client.session.tasks.take_numbers()
-            client.session.results[number] = found
+            client.session.results[number] = freed_outcome
             freed, ref.key = ref.key, number
             client.garbage.append(freed)
             client.session.references.collect()

@@ -1,8 +1,4 @@
-"""JobConfig: what Ray's programs tell init() of their job.
-
-What    A runtime_env and a namespace, for ``zray.init(job_config=...)``.
-Never   keeps what zray does not honour: that is refused by name.
-"""
+"""JobConfig, for Ray programs that call ``init(job_config=...)``."""
 
 from __future__ import annotations
 
@@ -13,21 +9,24 @@ from zray.errors import OptionError
 
 _INSTEAD = {
     "code_search_path": "workers find a program's modules as the program does",
-    "default_actor_lifetime": "give lifetime='detached' to each actor that is to stay",
+    "default_actor_lifetime": "set lifetime='detached' on each actor that should outlive the job",
     "jvm_options": "zray runs Python only",
-    "metadata": "the list of jobs tells a job by its command line",
+    "metadata": "the job list identifies a job by its command line",
 }
 
 
 class JobConfig:
-    """``zray.init(job_config=JobConfig(ray_namespace="mine"))``; init()'s own arguments go first.
+    """Settings for a job, as in ``zray.init(job_config=JobConfig(ray_namespace="mine"))``.
+
+    The arguments of init() take precedence.
 
     Args:
-        runtime_env: what tasks and actors have around them.
-        ray_namespace: where the program's named actors live.
-        others: those that Ray has beside them, where they ask for nothing.
+        runtime_env: the default runtime environment of tasks and actors.
+        ray_namespace: the namespace of the job's named actors.
+        others: Ray's other settings, which are accepted if their values have no effect.
 
-    Raises OptionError for what zray does not honour.
+    Raises:
+        OptionError: a setting is not supported.
     """
 
     def __init__(
@@ -43,28 +42,28 @@ class JobConfig:
             self._refuse(name, value)
 
     def set_runtime_env(self, runtime_env: Mapping[str, Any] | None, validate: bool = True) -> None:
-        """Put this around tasks and actors; init() checks it, whatever ``validate`` says."""
+        """Set the runtime environment. ``validate`` is ignored: init() always validates it."""
         del validate
         self.runtime_env = runtime_env
 
     def set_ray_namespace(self, ray_namespace: str) -> None:
-        """Have named actors live there."""
+        """Set the namespace of the job's named actors."""
         self.ray_namespace = ray_namespace
 
     def set_default_actor_lifetime(self, default_actor_lifetime: str) -> None:
-        """Refuse any but "non_detached", which actors have in any case."""
+        """Accept only "non_detached", which is the default, and raise OptionError otherwise."""
         self._refuse("default_actor_lifetime", default_actor_lifetime)
 
     def set_metadata(self, key: str, value: str) -> None:
-        """Refuse: a job has no metadata."""
+        """Raise OptionError: jobs have no metadata in zray."""
         self._refuse("metadata", {key: value})
 
     @staticmethod
     def _refuse(name: str, value: Any) -> None:
         if name in _INSTEAD and (not value or value == "non_detached"):
             return
-        why = _INSTEAD.get(name, "it takes runtime_env and ray_namespace")
-        raise OptionError(f"JobConfig does not honour {name}={value!r}: {why}", option=name)
+        hint = _INSTEAD.get(name, "it takes runtime_env and ray_namespace")
+        raise OptionError(f"JobConfig does not honour {name}={value!r}: {hint}", option=name)
 
 
 __all__ = ["JobConfig"]

@@ -1,8 +1,6 @@
-"""LoggingConfig: how a program, its tasks and its actors log.
+"""LoggingConfig: one log format and level for all processes of a job.
 
-What    For ``zray.init(logging_config=...)``: one format and one level for the root loggers of all
-        processes of a job; each record says which task or actor it comes from.
-Never   touches a logger before the program asks for it.
+zray leaves the root logger alone unless the program passes a LoggingConfig to init().
 """
 
 from __future__ import annotations
@@ -22,12 +20,16 @@ _ALWAYS = ("asctime", "levelname", "message", "filename", "lineno", "exc_text")
 
 @dataclass
 class LoggingConfig:
-    """How the processes of a job log: ``zray.init(logging_config=LoggingConfig("JSON"))``.
+    """The logging setup of a job, as in ``zray.init(logging_config=LoggingConfig("JSON"))``.
+
+    It configures the root logger of the driver and its workers. Each record names the task or actor
+    that logged it.
 
     Args:
-        encoding: "TEXT", or "JSON" for an object a line.
-        log_level: the least level that is told.
-        additional_log_standard_attrs: attributes of logging.LogRecord to tell as well, as "name".
+        encoding: "TEXT", or "JSON" for one JSON object per line.
+        log_level: the lowest level to log.
+        additional_log_standard_attrs: further attributes of logging.LogRecord to include, such as
+            "name".
     """
 
     encoding: str = "TEXT"
@@ -42,7 +44,7 @@ class LoggingConfig:
                 raise _refused(f"additional_log_standard_attrs: a LogRecord has no {name!r}")
 
     def apply(self) -> dict[str, Any]:
-        """Have this process log so; returns what apply_here() takes in others."""
+        """Configure logging in this process, and return the dict for apply_here() in workers."""
         apply_here(asdict(self))
         return asdict(self)
 
@@ -52,7 +54,7 @@ def _refused(text: str) -> OptionError:
 
 
 def apply_here(config: dict[str, Any]) -> None:
-    """Have this process log as a LoggingConfig says, given as a dict."""
+    """Configure logging in this process from the fields of a LoggingConfig."""
     root = logging.getLogger()
     for handler in root.handlers[:]:
         if isinstance(handler, _Handler):
@@ -65,7 +67,7 @@ def apply_here(config: dict[str, Any]) -> None:
 
 
 class _Handler(logging.StreamHandler[Any]):
-    """Ours: the next init() takes it away."""
+    """A distinct class, so that the next init() can find and replace the handler."""
 
 
 class _Formatter(logging.Formatter):
@@ -81,24 +83,24 @@ class _Formatter(logging.Formatter):
             record.exc_text = self.formatException(record.exc_info)
         fields = {name: getattr(record, name, None) for name in self._names}
         fields |= _context()
-        # What the program gives a record itself: log.info("...", extra={"user": 7}).
+        # Add the program's own fields, as in log.info("...", extra={"user": 7}).
         fields |= {name: value for name, value in vars(record).items() if name not in _OF_RECORD}
         fields["timestamp_ns"] = int(record.created * 1e9)
         if self._is_json:
             always = {name: getattr(record, name) for name in _ALWAYS if getattr(record, name)}
             return json.dumps({**always, **fields}, default=str)
         line = f"{record.asctime}\t{record.levelname} {record.filename}:{record.lineno} --"
-        told = " ".join(f"{name}={value}" for name, value in fields.items())
-        rest = f"\n{record.exc_text}" if record.exc_text else ""
-        return f"{line} {record.message} {told}{rest}"
+        pairs = " ".join(f"{name}={value}" for name, value in fields.items())
+        exception_text = f"\n{record.exc_text}" if record.exc_text else ""
+        return f"{line} {record.message} {pairs}{exception_text}"
 
 
 def _context() -> dict[str, str]:
-    """Return which process of which job this is, and what runs in it."""
+    """Return the ids and names of the current job, process, task and actor."""
     if _global_state.runtime_if_ready() is None:
         return {}
     context = get_runtime_context()
-    found = {
+    fields = {
         "job_id": context.get_job_id(),
         "worker_id": context.get_worker_id(),
         "node_id": context.get_node_id(),
@@ -107,4 +109,4 @@ def _context() -> dict[str, str]:
         "task_id": context.get_task_id(),
         "task_name": context.get_task_name(),
     }
-    return {name: value for name, value in found.items() if value}
+    return {name: value for name, value in fields.items() if value}

@@ -1,9 +1,7 @@
-"""What zray brings to pytest: the fixture ``zray_cluster``.
+"""The pytest fixture ``zray_cluster``.
 
-What    A fixture that gives each test a Cluster of its own and ends it afterwards. pytest finds it
-        through the entry point pytest11; nothing has to be imported.
-Never   imports more than pytest before a test asks for the fixture: every run of every project
-        that has zray installed loads this file.
+pytest loads this module through the pytest11 entry point in every project that has zray installed.
+It must therefore import nothing but pytest until a test uses the fixture.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def zray_cluster() -> Iterator[Cluster]:
-    """Yield an empty zray.testing.Cluster; afterwards its nodes, and this driver, are gone."""
+    """Yield an empty zray.testing.Cluster. After the test, disconnect and stop its nodes."""
     from zray.testing import Cluster
 
     with Cluster() as cluster:

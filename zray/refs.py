@@ -1,9 +1,4 @@
-"""ObjectRef: the name of a value that a task, a call or put() makes.
-
-What    ObjectRef (awaitable, usable with asyncio and concurrent.futures), ObjectRefGenerator (the
-        items of a generator task), RefSequence (the refs of a map, made when looked at).
-Never   holds a value.
-"""
+"""References to the results of tasks, actor calls and put()."""
 
 from __future__ import annotations
 
@@ -39,16 +34,16 @@ _current: Callable[[], Client] | None = None
 
 
 def set_current(current: Callable[[], Client]) -> None:
-    """Tell refs that arrive pickled how to find this process's client (zray/_global_state.py
-    does)."""
+    """Set the function through which unpickled refs find the core worker of this process."""
     global _current
     _current = current
 
 
 class ObjectRef(Generic[T_co]):
-    """Refers to a value that exists or will. Pass it on, get() it, await it.
+    """A reference to a value that may not have been computed yet.
 
-    The value is kept as long as a reference to it is alive in any process.
+    Pass it to zray.get() or ``await`` it to obtain the value, or pass it to a task or actor call as
+    an argument. Reference counting keeps the value while any process holds a ref to it.
     """
 
     __slots__ = ("__weakref__", "client", "key")
@@ -58,11 +53,11 @@ class ObjectRef(Generic[T_co]):
         self.key = key
 
     def __del__(self) -> None:
-        # Runs wherever the collector pleases: only an append, no lock.
+        # The garbage collector can run this anywhere, so it only appends and takes no lock.
         try:
             self.client.garbage.append(self.key)
         except AttributeError:
-            return  # Whoever made it was cut off.
+            return  # __init__ was interrupted.
 
     @property
     def id(self) -> bytes:
@@ -78,21 +73,21 @@ class ObjectRef(Generic[T_co]):
         return self.id.hex()
 
     def task_id(self) -> bytes:
-        """Return the id of the task that makes the value."""
+        """Return the id of the task that produces the value."""
         return task_of(self.id)
 
     def job_id(self) -> bytes:
-        """Return the id of the job that the ref belongs to: that of its driver."""
+        """Return the id of the job that the ref belongs to."""
         owner = owner_of(self.id)
         return owner if is_guest(owner) else self.client.connection.job
 
     def is_nil(self) -> bool:
-        """Return False: each ref is one of something."""
+        """Return False. zray has no nil refs."""
         return False
 
     @staticmethod
     def size() -> int:
-        """Return how many bytes an id has."""
+        """Return the size of an id in bytes."""
         return OBJECT_ID_BYTES
 
     def __repr__(self) -> str:
@@ -117,18 +112,18 @@ class ObjectRef(Generic[T_co]):
         return restore, (self.id,)
 
     def check_session(self, client: Client) -> None:
-        """Raise where the ref is of another session than ``client``'s, which has ended."""
+        """Raise if the ref belongs to an earlier, closed session instead of ``client``'s."""
         if self.client is not client:
             self.client.connection.check_usable()
 
     def travel_in(self, refs: list[Any]) -> None:
-        """Record the same with whoever pickles the value that the ref is in."""
+        """Add the ref to ``refs``, the references contained in the value that is being pickled."""
         if self.client.connection.closed:
             self.client.connection.check_usable()
         refs.append(self)
 
     def escape(self) -> None:
-        """Record that the ref is being pickled, so that its object outlives the journey."""
+        """Record that the ref is being pickled, so that its object stays alive in transit."""
         if self.client.connection.closed:
             self.client.connection.check_usable()
         contained_refs.note(self)
@@ -145,13 +140,14 @@ class ObjectRef(Generic[T_co]):
         return awaited(self).__await__()
 
     def as_future(self) -> asyncio.Future[T_co]:
-        """Return a future of this thread's asyncio loop, running or not; `await ref` needs none."""
+        """Return an asyncio future for the value, on this thread's event loop, running or not."""
         return awaited(self, asyncio.get_event_loop())
 
-    # asyncio.wait() asks its members for the next ones; gather() and the like make tasks of what
-    # is awaitable.
+    # asyncio.wait() needs the following methods of Future. gather() and similar functions wrap any
+    # awaitable in a task. A ref does not pose as a Future, which would save that task, because one
+    # wait_for() that timed out would then cancel it for every waiter.
     def done(self) -> bool:
-        """Return whether the outcome is here."""
+        """Return whether the value or error is available."""
         return self.client.waiter.is_ready(self.key)
 
     def cancelled(self) -> bool:
@@ -159,15 +155,15 @@ class ObjectRef(Generic[T_co]):
         return isinstance(self.exception(), errors.TaskCancelledError) if self.done() else False
 
     def result(self) -> T_co:
-        """Return the value as get() does, or raise its error."""
+        """Wait for the value and return it, like zray.get()."""
         value: T_co = self.client.getter.get_one(self, None)
         return value
 
     def exception(self) -> BaseException | None:
-        """Return the error the task ended with, None where it has a value."""
+        """Wait for the task, and return its error, or None if it succeeded."""
         client = self.client
         if client.hooks.reader_loop is not None and self.key not in client.results:
-            client.hooks.reader_loop.before_endless()  # What that raises is no outcome of the task.
+            client.hooks.reader_loop.before_endless()  # An error here is not the task's.
         try:
             client.getter.get_one(self, None)
         except errors.GetTimeoutError:
@@ -177,14 +173,17 @@ class ObjectRef(Generic[T_co]):
         return None
 
     def add_done_callback(self, callback: Callable[[Any], object], *, context: Any = None) -> None:
-        """Call callback(self) once the outcome is here.
+        """Call ``callback(ref)`` when the value or error is available.
 
-        It is called in the running asyncio loop; where zray.embed() has made this session, in
-        process(), which that loop or another one calls.
+        The callback runs in the current asyncio loop. In a session created by zray.embed(), it runs
+        inside process(), whichever loop calls that.
+
+        Raises:
+            RuntimeError: there is neither a running asyncio loop nor an embedded session.
         """
-        driving = self.client.hooks.embedding_loop
-        if driving is not None and driving.is_for(asyncio._get_running_loop()):
-            loop: CallbackLoop = driving
+        embedding_loop = self.client.hooks.embedding_loop
+        if embedding_loop is not None and embedding_loop.is_for(asyncio._get_running_loop()):
+            loop: CallbackLoop = embedding_loop
         elif (running := asyncio._get_running_loop()) is not None:
             loop = running
         else:
@@ -196,24 +195,24 @@ class ObjectRef(Generic[T_co]):
             loop.call_soon(callback, self, context=context)
 
     def remove_done_callback(self, callback: Callable[[Any], object]) -> int:
-        """Forget a callback that has not been called; returns how many there were."""
+        """Remove a pending callback, and return the number of registrations removed."""
         client = self.client
         with client.lock:
             waiting = client.session.callbacks.get(self.key, [])
-            kept = [
-                each
-                for each in waiting
-                if not (isinstance(each, _DoneCallback) and each.callback == callback)
+            remaining = [
+                entry
+                for entry in waiting
+                if not (isinstance(entry, _DoneCallback) and entry.callback == callback)
             ]
-            removed = len(waiting) - len(kept)
-            if kept:
-                client.session.callbacks[self.key] = kept
+            removed = len(waiting) - len(remaining)
+            if remaining:
+                client.session.callbacks[self.key] = remaining
             elif removed:
                 del client.session.callbacks[self.key]
         return removed
 
     def future(self) -> concurrent.futures.Future[T_co]:
-        """Return a concurrent.futures.Future that gets the value or error."""
+        """Return a concurrent.futures.Future for the value."""
         return future_of(self)
 
 
@@ -232,7 +231,7 @@ for _name in ("lt", "le", "gt", "ge"):
 
 
 class _DoneCallback:
-    """A callback of add_done_callback(), on its way from the reading thread to its loop."""
+    """Passes a callback of add_done_callback() from the reader thread to its event loop."""
 
     __slots__ = ("callback", "context", "loop", "ref")
 
@@ -252,46 +251,46 @@ class _DoneCallback:
         try:
             self.loop.call_soon_threadsafe(self.callback, self.ref, context=self.context)
         except RuntimeError:
-            return  # The loop is closed: nobody waits any more.
+            return  # The loop is closed.
 
 
 def drop_returns(client: Client, number: int, returns: int) -> None:
-    """Release the returns of a submitted task whose references an interrupt has prevented."""
+    """Release the returns of a submitted task after an interrupt prevented creating their refs."""
     if number:
         client.garbage.extend(index << 40 | number for index in range(max(returns, 1)))
 
 
-def restore(identity: bytes, found: bytes | None = None) -> ObjectRef[Any]:
-    """Make the ref of an id that arrived pickled, perhaps with its value."""
+def restore(object_id: bytes, inlined: bytes | None = None) -> ObjectRef[Any]:
+    """Unpickle an ObjectRef. `inlined` is its outcome, if that was sent with it."""
     if _current is None:
         raise errors.NotInitializedError("an ObjectRef was unpickled before zray.init()")
     client = _current()
     references = client.session.references
-    key = references.key_of(identity)
-    # With acquire() and "try" a Ctrl-C between these leaves it taken, and nobody here lets it go.
+    key = references.key_of(object_id)
+    # Use `with`: a Ctrl-C between acquire() and `try` would leak the lock for good.
     with client.lock:
         references.restore(key)
-        if found is not None:
-            references.came_along(key, found)
+        if inlined is not None:
+            references.came_along(key, inlined)
     return ObjectRef(client, key)
 
 
 def _send(ref: ObjectRef[Any], refs: list[Any]) -> tuple[Any, ...]:
-    """Pickle a ref as part of a value, which keeps its object while it travels."""
+    """Pickle a ref inside a value, which keeps its object alive in transit."""
     ref.travel_in(refs)
-    found = ref.client.session.references.along(ref.key, len(refs))
-    return restore, (ref.id,) if found is None else (ref.id, found)
+    inlined = ref.client.session.references.along(ref.key, len(refs))
+    return restore, (ref.id,) if inlined is None else (ref.id, inlined)
 
 
 reducers_of_refs[ObjectRef] = _send
 
 
 class ObjectRefGenerator(Generic[T]):
-    """The items of a generator task or method, as refs, in order, while it runs.
+    """An iterator over the refs of the items that a generator task or method yields.
 
-    Iterate it (``for``, ``async for``), or pass it to zray.wait. The generator runs ahead by a
-    bounded number of items. Closing or dropping it stops the generator. Where it has raised, or its
-    worker has died, that is the value of one more ref, the last one.
+    Use it with ``for`` or ``async for``, or pass it to zray.wait(). Items arrive in order while the
+    task runs, and backpressure limits how far the task runs ahead. Closing or dropping this object
+    stops the task. If the task raises or its worker dies, a final ref holds the error.
     """
 
     def __init__(self, client: Client, number: int, stream: Stream) -> None:
@@ -301,7 +300,7 @@ class ObjectRefGenerator(Generic[T]):
         self._has_failed = False
 
     def completed(self) -> ObjectRef[int]:
-        """Return the ref that gets the number of items when the generator has ended."""
+        """Return a ref that resolves to the number of items when the task has finished."""
         return self._completion
 
     def __iter__(self) -> Iterator[ObjectRef[T]]:
@@ -311,14 +310,14 @@ class ObjectRefGenerator(Generic[T]):
         return self._next(None)
 
     def next_ready(self) -> bool:
-        """Return whether next() would return or end without waiting."""
+        """Return whether next() would finish without blocking."""
         stream = self._stream
         return stream.arrived > stream.consumed or self._client.waiter.is_ready(
             self._completion.key
         )
 
     def is_finished(self) -> bool:
-        """Return whether all has been taken, an error too: next() would end."""
+        """Return whether all items and any error have been consumed, so next() would stop."""
         client, stream = self._client, self._stream
         if stream.arrived > stream.consumed or not client.waiter.is_ready(self._completion.key):
             return False
@@ -328,7 +327,7 @@ class ObjectRefGenerator(Generic[T]):
         return stream.consumed >= count
 
     def next_keys(self) -> tuple[int | bytes, int | bytes]:
-        """Return the objects of which one comes before next() can return: an item, the end."""
+        """Return the keys of the next item and of the completion. next() waits for either."""
         stream = self._stream
         return return_number(stream.number, stream.consumed + 1), self._completion.key
 
@@ -372,7 +371,7 @@ class ObjectRefGenerator(Generic[T]):
             woken = asyncio.Event()
 
             def wake(loop: asyncio.AbstractEventLoop = loop, woken: asyncio.Event = woken) -> None:
-                # The loop may be closed: nobody waits any more.
+                # The loop may be closed.
                 with contextlib.suppress(RuntimeError):
                     loop.call_soon_threadsafe(woken.set)
 
@@ -385,7 +384,7 @@ class ObjectRefGenerator(Generic[T]):
             raise StopAsyncIteration from None
 
     def close(self) -> None:
-        """Stop the generator; items not taken are dropped."""
+        """Stop the task and drop the items that have not been consumed."""
         with self._client.lock:
             self._client.session.streams.close(self._stream)
         if not self._client.connection.closed:
@@ -395,7 +394,7 @@ class ObjectRefGenerator(Generic[T]):
         try:
             self._client.sender.dropped_generators.append(self._stream)
         except AttributeError:
-            return  # Whoever made it was cut off.
+            return  # __init__ was interrupted.
 
     def __repr__(self) -> str:
         return f"ObjectRefGenerator({self._completion.hex()})"
@@ -408,9 +407,9 @@ class ObjectRefGenerator(Generic[T]):
 
 
 class RefSequence(Sequence[ObjectRef[T]]):
-    """The refs of f.map(items): a sequence that makes each ref when it is looked at.
+    """The result of ``f.map(items)``: a sequence of ObjectRefs that are created on access.
 
-    zray.get(sequence) takes the values in bulk; sequence[i] is an ordinary ObjectRef.
+    zray.get() fetches the values of the whole sequence in bulk.
     """
 
     def __init__(self, client: Client, batches: list[TaskBatch]) -> None:
@@ -433,15 +432,17 @@ class RefSequence(Sequence[ObjectRef[T]]):
             index += self._count
         if not 0 <= index < self._count:
             raise IndexError(f"map has {self._count} refs")
-        made = self._made.get(index)
-        if made is None:
-            at = bisect_right(self._starts, index) - 1
-            number = self.client.getter.watch_item(self.batches[at], index - self._starts[at])
-            made = self._made[index] = ObjectRef(self.client, number)
-        return made
+        ref = self._made.get(index)
+        if ref is None:
+            batch_index = bisect_right(self._starts, index) - 1
+            number = self.client.getter.watch_item(
+                self.batches[batch_index], index - self._starts[batch_index]
+            )
+            ref = self._made[index] = ObjectRef(self.client, number)
+        return ref
 
     def __await__(self) -> Generator[Any, None, list[T]]:
-        """Wait for all values, as zray.get() of the sequence does."""
+        """Wait for all values, like zray.get()."""
         return self._all().__await__()
 
     async def _all(self) -> list[T]:
@@ -455,43 +456,43 @@ class RefSequence(Sequence[ObjectRef[T]]):
                 future.set_result(values or []) if error is None else future.set_exception(error)
 
         def wait() -> None:
-            found: tuple[list[T] | None, BaseException | None]
+            result: tuple[list[T] | None, BaseException | None]
             try:
-                found = self.client.getter.get_map(self.batches, None), None
+                result = self.client.getter.get_map(self.batches, None), None
             except BaseException as error:
-                found = None, error
-            # The loop may be closed: nobody waits any more.
+                result = None, error
+            # The loop may be closed.
             with contextlib.suppress(RuntimeError):
-                loop.call_soon_threadsafe(settle, *found)
+                loop.call_soon_threadsafe(settle, *result)
 
-        # A thread of the loop's own executor would hold up the end of a loop that was cancelled.
+        # A thread of the loop's default executor would block the loop's shutdown after a cancel.
         run = contextvars.copy_context().run
         threading.Thread(target=run, args=(wait,), name="zray-map", daemon=True).start()
         return await future
 
-    async def _all_in_turns(self, driving: EmbeddingLoop) -> list[T]:
-        """Do so without a thread, where the program's loop drives the session."""
+    async def _all_in_turns(self, embedding_loop: EmbeddingLoop) -> list[T]:
+        """Wait for all values without a thread, if the program's loop drives the session."""
         client, loop = self.client, asyncio.get_running_loop()
-        over: asyncio.Future[None] = loop.create_future()
+        finished: asyncio.Future[None] = loop.create_future()
 
         def settle() -> None:
-            if not over.done():
-                over.set_result(None)
+            if not finished.done():
+                finished.set_result(None)
 
-        def tell() -> None:
-            with contextlib.suppress(RuntimeError):  # The loop is closed: nobody waits any more.
+        def notify() -> None:
+            with contextlib.suppress(RuntimeError):  # The loop may be closed.
                 loop.call_soon_threadsafe(settle)
 
-        with client.getter.map_watched(self.batches) as is_over:
-            driving.call_when(lambda: over.done() or is_over(), tell)
-            await over
+        with client.getter.map_watched(self.batches) as is_complete:
+            embedding_loop.call_when(lambda: finished.done() or is_complete(), notify)
+            await finished
         return client.getter.get_map(self.batches, 0.0)
 
     def __del__(self) -> None:
         try:
             self.client.sender.dropped_maps.append((self.batches, frozenset(self._made)))
         except AttributeError:
-            return  # Whoever made it was cut off.
+            return  # __init__ was interrupted.
 
     def __repr__(self) -> str:
         return f"<RefSequence of {self._count} refs>"

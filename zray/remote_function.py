@@ -1,8 +1,4 @@
-"""Functions whose calls are tasks.
-
-What    RemoteFunction (.remote, .map, .options), and what a call returns by its num_returns.
-Never   starts zray on import: the first .remote() does, as in Ray.
-"""
+"""Remote functions, whose calls run as tasks."""
 
 from __future__ import annotations
 
@@ -40,18 +36,19 @@ if TYPE_CHECKING:
 
 _VARIANTS_MAX = 256
 _NAMES_MAX = 32
-"""So many names of a function's tasks are of kinds, it seems. With more each task has its own."""
+"""The number of `name` options that get a task class each. Beyond it, names are assumed to be
+unique per task and are sent with the arguments."""
 _NAME_LENGTH_MAX = 255
 _MARSHAL_VERSION = 2
 _OPTION_MODULES = ("zray.util.scheduling_strategies", "zray.util.placement_group")
-"""Values of options that programs make anew for each call: their fields say all."""
+"""The modules of option values that programs often create per call. They are compared by field."""
 _ATOMS = frozenset((int, float, bool, str, bytes, type(None), type))
 
 
 def key_of(options: Any) -> Any:
-    """Return what options of the same values have in common; None where they may change."""
+    """Return a hashable key that is equal for equal options, or None if they may be mutated."""
     try:
-        # As mostly: plain values. This version writes the same for all that are equal in type too.
+        # The common case is plain values. This version encodes equal values of one type alike.
         return marshal.dumps(options, _MARSHAL_VERSION)
     except ValueError:
         return _key_of_parts(options)
@@ -59,14 +56,15 @@ def key_of(options: Any) -> Any:
 
 def _key_of_parts(options: Any) -> Any:
     kind = type(options)
-    if kind in _ATOMS or isinstance(options, bytes):  # A group's id is bytes, with a method.
+    # A placement group's id is a subclass of bytes.
+    if kind in _ATOMS or isinstance(options, bytes):
         return kind, options
     if kind is dict:
         items: Iterable[Any] = chain.from_iterable(options.items())
     elif kind is list or kind is tuple:
         items = options
     elif kind.__module__ in _OPTION_MODULES:
-        names = [name for each in kind.__mro__ for name in getattr(each, "__slots__", ())]
+        names = [name for base in kind.__mro__ for name in getattr(base, "__slots__", ())]
         items = [getattr(options, name) for name in names]
     else:
         return None
@@ -75,7 +73,7 @@ def _key_of_parts(options: Any) -> Any:
 
 
 def returns_of(given: Any, function: Any) -> int:
-    """Return the number of returns: STREAMING for generators unless told otherwise."""
+    """Convert the num_returns option to a count. The default for a generator is STREAMING."""
     if given is None:
         generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
         return STREAMING if generator else 1
@@ -96,63 +94,63 @@ def _spreading(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def packed_retry_types(given: Any) -> bytes | None:
-    """Pickle what retry_exceptions names, for the worker: classes, or all exceptions for True."""
+    """Pickle the exception classes of the retry_exceptions option. True means all exceptions."""
     if given is False:
         return None
     return dump_by_value((Exception,) if given is True else tuple(given))
 
 
 def packed_spec(parts: Any) -> bytes:
-    """Pack plain values: a key to compare by, or a name that carries options."""
+    """Pack plain values with msgpack, for use as a key or as a method name with options."""
     packed: Any = msgpack.packb(parts)
     return bytes(packed)
 
 
 def refs_of(runtime: Runtime, number: int, returns: int) -> Any:
-    """Return what ``.remote()`` gives for a task of ``returns`` returns."""
+    """Return the result of ``.remote()`` for a task with this many returns."""
     if returns == 1:
         return ObjectRef(runtime, number)
     if returns == STREAMING:
         return runtime.tasks.stream(number)
     if returns == 0:
-        ObjectRef(runtime, number)  # Made and dropped: its outcome is let go when it arrives.
+        ObjectRef(runtime, number)  # Dropping the ref releases the outcome when it arrives.
         return None
     return [ObjectRef(runtime, index << 40 | number) for index in range(returns)]
 
 
 class _Sent(NamedTuple):
-    """How the code of a function went to the GCS. Threads that send it at once may differ in it."""
+    """A function's code as exported to the GCS. Concurrent exports may give different records."""
 
     runtime: Runtime
     function_id: bytes
     refs: list[Any]
     classes: dict[bytes, TaskClass]
-    """By packed spec: f.options(...) in a loop declares each variant once."""
+    """The task classes by packed spec, so that each .options() variant is registered once."""
     latest: list[Any]
-    """What a function with this code asked for last, and the class that was declared for it."""
+    """The inputs of the last _prepare() with this code, followed by the resulting task class."""
     values: tuple[Any, ...] = ()
-    """What the code takes ahead of the arguments, where other functions share it."""
+    """The closure values that are passed before the arguments, if the code is shared."""
     family: Family | None = None
-    """Those functions."""
+    """The closures that share the code."""
 
 
 class _Code:
-    """What a function and its variants by .options() share: its bytes travel once."""
+    """The state that a function shares with its .options() variants, to export the code once."""
 
     __slots__ = ("names", "sent")
 
     def __init__(self) -> None:
         self.sent: _Sent | None = None
         self.names = 0
-        """How many variants were given one."""
+        """The number of variants with a `name` option."""
 
 
 def _sent(runtime: Runtime, function: Callable[..., Any], *, alone: bool) -> _Sent:
-    """Have the code of a function sent, unless that of one made by the same line was."""
-    found = None if alone else runtime.functions.families.find(function)
-    if found is None:
+    """Export a function's code. Unless `alone`, closures of one code object share an export."""
+    match = None if alone else runtime.functions.families.find(function)
+    if match is None:
         return _Sent(runtime, *runtime.functions.export(function), {}, [])
-    family, values = found
+    family, values = match
     if family.sent is None:
         family.sent = _sent(runtime, family.function, alone=True)
     shared: _Sent = family.sent
@@ -160,14 +158,14 @@ def _sent(runtime: Runtime, function: Callable[..., Any], *, alone: bool) -> _Se
 
 
 def _whole(family: Family, values: tuple[Any, ...]) -> Any:
-    """Return a function with the values that its code takes, for map(): items are arguments."""
-    whole: Any = partial(family.function, *values)
-    whole.__name__, whole.__qualname__ = family.qualname.rpartition(".")[2], family.qualname
-    return whole
+    """Bind closure values to their shared code, for map(), whose tasks take only an item."""
+    bound: Any = partial(family.function, *values)
+    bound.__name__, bound.__qualname__ = family.qualname.rpartition(".")[2], family.qualname
+    return bound
 
 
 class CalledWithOptions:
-    """Ray's older way to write ``x.options(...).remote(...)``, for all that has both."""
+    """A mixin for ``_remote()``, Ray's older spelling of ``.options(...).remote(...)``."""
 
     __slots__ = ()
 
@@ -178,7 +176,7 @@ class CalledWithOptions:
 
 
 class RemoteFunction(CalledWithOptions):
-    """A function whose calls are tasks. Made by @zray.remote."""
+    """A function whose calls run as tasks, created by ``@zray.remote``."""
 
     def __init__(
         self, function: Callable[..., Any], options: TaskOptions, code: _Code | None = None
@@ -190,32 +188,32 @@ class RemoteFunction(CalledWithOptions):
         if self._is_dynamic and not generates:
             raise errors.OptionError(
                 'num_returns="dynamic" can only be used with generator functions, and'
-                f" {getattr(function, '__name__', function)} is none",
+                f" {getattr(function, '__name__', function)} is not one",
                 option="num_returns",
             )
         self._has_one_ref = self._is_dynamic or (options.num_returns == 1 and generates)
-        """Something stands in its place at the worker."""
+        """The worker runs a wrapper from _dynamic_returns.py instead of the generator."""
         self._code = code if code is not None and not self._has_one_ref else _Code()
         self._name = options.name or str(getattr(function, "__name__", function))
         self._has_names = False
-        """Whether it submits for _Named, and for nobody else."""
+        """This variant submits only on behalf of _NamedFunction, with a name for each task."""
         self._returns = returns_of(options.num_returns, function)
         if options.speculate and self._returns == STREAMING:
             options.refuse_speculation()
         self._args_min, self._args_max = positional(function)
         self._runtime: Runtime | None = None
         self._group: list[Any] | None = None
-        """What the runtime captured for its placement group when this was prepared."""
+        """The placement group that the job had captured when _prepare() ran."""
         self._task: tuple[TaskClass, tuple[Any, ...], Family | None] | None = None
-        """What is submitted, and with what values: see _Sent."""
+        """The task class, and the closure values and family as in _Export."""
         self._fitting: set[tuple[object, ...]] = set()
-        """How many positional arguments and which names were given in calls that fit."""
+        """The argument count and keywords of earlier calls that matched the signature."""
         self._spread_alone: tuple[tuple[Any, ...], RemoteFunction] | None = None
-        """Its values, and what has them in it: map() gives each task an item and nothing else."""
+        """The closure values, and a function that has them bound, for map()."""
         self._spread: RemoteFunction | None = None
-        """Takes what map() has of several iterables as one item."""
+        """The variant for a map() over several iterables, which takes one tuple per task."""
         self._variants: dict[Any, RemoteFunction] = {}
-        """By the options given: f.options(...) in a loop makes one."""
+        """Cached results of options(), which programs call in loops."""
         self.__doc__ = function.__doc__
         self.__name__ = getattr(function, "__name__", self._name)
         self.__qualname__ = getattr(function, "__qualname__", self._name)
@@ -223,7 +221,7 @@ class RemoteFunction(CalledWithOptions):
         self.__wrapped__ = function
 
     def __call__(self, *_args: Any, **_kwargs: Any) -> Any:
-        """Refuse: a call that runs here and one that runs elsewhere must not look alike."""
+        """Raise TypeError, so that a remote call is not mistaken for a local one."""
         raise TypeError(
             f"remote function {self._name} cannot be called directly: use"
             f" {self.__name__}.remote(...), or {self.__name__}.__wrapped__(...)"
@@ -231,7 +229,7 @@ class RemoteFunction(CalledWithOptions):
         )
 
     def options(self, **options: Any) -> RemoteFunction:
-        """Return the same function with other options (see docs/reference/options.md)."""
+        """Return a copy of this function with other options (see docs/reference/options.md)."""
         key = key_of(options)
         variant = None if key is None else self._variants.get(key)
         if variant is not None:
@@ -245,7 +243,7 @@ class RemoteFunction(CalledWithOptions):
     def _variant(
         self, key: Any, options: TaskOptions, *, has_names: bool = False
     ) -> RemoteFunction:
-        """Make one with other options, and keep it by their key where they have one."""
+        """Create a variant with other options, and cache it unless `key` is None."""
         code = None if self._has_one_ref else self._code
         variant = RemoteFunction(self._function, options, code)
         variant._has_names = has_names
@@ -256,37 +254,42 @@ class RemoteFunction(CalledWithOptions):
         return variant
 
     def _named(self, options: dict[str, Any]) -> RemoteFunction | None:
-        """Return one whose tasks take their name along; None: they need a class of that name."""
+        """Return a variant that sends its name with each task, or None if it needs a task class."""
         others = options.copy()
         name = others.pop("name")
         key = key_of(others)
-        is_usual = type(name) is str and name.isprintable() and 0 < len(name) <= _NAME_LENGTH_MAX
-        if key is None or not is_usual:
+        is_plain_name = (
+            type(name) is str and name.isprintable() and 0 < len(name) <= _NAME_LENGTH_MAX
+        )
+        if key is None or not is_plain_name:
             return None
         unnamed = self._variants.get(("unnamed", key))
         if unnamed is None:
             unnamed = self._variant(("unnamed", key), self._options.merged(others), has_names=True)
-        # What tasks take is learnt by name, and second runs are told from first ones by it.
-        is_apart = unnamed._options.speculate or unnamed._options.learns
-        return None if is_apart else _Named(unnamed, name)
+        # Automatic resource sizing and speculative execution keep their statistics by name.
+        needs_own_class = unnamed._options.speculate or unnamed._options.learns
+        return None if needs_own_class else _Named(unnamed, name)
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Submit one task; returns its ObjectRef (a list, a generator or None by num_returns).
+        """Submit a task and return its ObjectRef.
+
+        Depending on num_returns, the result is a list of refs, an ObjectRefGenerator or None
+        instead.
 
         Raises:
-            TypeError: the arguments do not fit the function.
+            TypeError: the arguments do not match the function's signature.
             SerializationError: the function or an argument cannot be pickled.
-            UnschedulableError: no node could ever meet the resources asked for.
+            UnschedulableError: no node can ever provide the requested resources.
         """
         return self._submit(args, kwargs, "")
 
     def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any], name: str) -> Any:
         if kwargs:
-            given = (len(args), *kwargs)
-            if given not in self._fitting:
+            call_pattern = (len(args), *kwargs)
+            if call_pattern not in self._fitting:
                 signature_of(self._function).bind(*args, **kwargs)
-                if len(self._fitting) < _VARIANTS_MAX:  # Names for **kwargs may have no end.
-                    self._fitting.add(given)
+                if len(self._fitting) < _VARIANTS_MAX:  # **kwargs allows any number of names.
+                    self._fitting.add(call_pattern)
         elif not self._args_min <= len(args) <= self._args_max:
             signature_of(self._function).bind(*args)
         runtime, returns = _global_state.runtime_if_ready(), self._returns
@@ -306,7 +309,7 @@ class RemoteFunction(CalledWithOptions):
             number = runtime.tasks.submit(
                 task_class, call_args, kwargs, streaming=streaming, name=name
             )
-        except errors.ReentrantWaitError:  # A handler has interrupted zray in this thread.
+        except errors.ReentrantWaitError:  # A signal handler has interrupted zray in this thread.
             runtime = _global_state.runtime()
             encoded = encode_arguments(runtime, args, kwargs).snapshot()
             return runtime.deferred.add(partial(self._submit_deferred, encoded, name), returns)
@@ -334,21 +337,22 @@ class RemoteFunction(CalledWithOptions):
             return runtime, task_class
         assert family is not None
         if self._spread_alone is None or self._spread_alone[0] is not values:
-            whole = RemoteFunction(_whole(family, values), self._options)
-            whole._has_names = self._has_names
-            self._spread_alone = values, whole
+            bound = RemoteFunction(_whole(family, values), self._options)
+            bound._has_names = self._has_names
+            self._spread_alone = values, bound
         return self._spread_alone[1]._without_values()
 
     def bind(self, /, *args: Any, **kwargs: Any) -> FunctionNode:
-        """Return a step of a graph that runs when its execute() is called."""
+        """Return a DAG node that submits the task when the graph is executed."""
         from zray.dag import FunctionNode
 
         return FunctionNode(self.remote, args, kwargs)
 
     def map(self, items: Iterable[Any], *others: Iterable[Any]) -> Sequence[ObjectRef[Any]]:
-        """Submit a task for each item; returns their refs, made lazily.
+        """Submit one task per item, and return a lazy sequence of their refs.
 
-        Of several iterables each task gets an item, and the shortest one ends it, as in map().
+        As with the built-in map(), each task gets one item of every iterable, and the shortest
+        iterable determines the number of tasks.
         """
         if not others:
             runtime, task_class = self._without_values()
@@ -358,17 +362,17 @@ class RemoteFunction(CalledWithOptions):
         if self._spread is None:
             self._spread = RemoteFunction(_spreading(self._function), self._options)
         calls: Iterable[Any] = zip(items, *others, strict=False)
-        if all(type(each) in (list, tuple, range, repeat) for each in (items, *others)):
+        if all(type(iterable) in (list, tuple, range, repeat) for iterable in (items, *others)):
             calls = list(calls)  # No user code can change one item while the next is read.
         runtime, task_class = self._spread._without_values()
         return runtime.tasks.submit_map(task_class, calls, spread=True)
 
-    def _check_map(self, given: int) -> None:
-        """Refuse a map() that gives each task so many arguments, where that can't be."""
+    def _check_map(self, count: int) -> None:
+        """Raise unless map() can call the function with `count` arguments."""
         if self._returns != 1:
             raise errors.OptionError("map() needs a function with one return", option="num_returns")
-        if not self._args_min <= given <= self._args_max:
-            arguments = "one argument" if given == 1 else f"{given} arguments"
+        if not self._args_min <= count <= self._args_max:
+            arguments = "one argument" if count == 1 else f"{count} arguments"
             raise TypeError(
                 f"map() calls {self._name} with {arguments}, an item of each iterable, and it"
                 f" takes {self._args_min}: give it as many iterables"
@@ -386,20 +390,20 @@ class RemoteFunction(CalledWithOptions):
             alone = self._has_one_ref or self._returns == STREAMING
             code = self._code.sent = _sent(runtime, function, alone=alone)
         group = runtime.job.captured_group
-        asked = options, self._name, self._returns, group, runtime.job.env_vars
-        latest = tuple(code.latest)  # At once: another thread may write it.
-        # The files that a runtime_env names are looked at each time.
-        if latest and all(map(is_, latest, asked)) and not options.runtime_env:
-            declared = latest[-1]
+        inputs = options, self._name, self._returns, group, runtime.job.env_vars
+        latest = tuple(code.latest)  # Take a snapshot: another thread may replace it.
+        # A runtime_env is resolved every time, because its files may have changed.
+        if latest and all(map(is_, latest, inputs)) and not options.runtime_env:
+            task_class = latest[-1]
         else:
-            declared = self._declared(runtime, code)
-            code.latest[:] = *asked, declared
-        self._task = declared, code.values, code.family
+            task_class = self._declared(runtime, code)
+            code.latest[:] = *inputs, task_class
+        self._task = task_class, code.values, code.family
         self._runtime, self._group = runtime, group
         return runtime
 
     def _declared(self, runtime: Runtime, code: _Sent) -> TaskClass:
-        """Return the class of this function's tasks; the node is told of one that it lacks."""
+        """Return the task class of this function, and register it with the node if it is new."""
         options = self._options
         resources = options.resource_request()
         where = where_of(options, runtime)
@@ -422,13 +426,13 @@ class RemoteFunction(CalledWithOptions):
             has_task_names=self._has_names,
         )
         packed = packed_spec(spec)
-        declared = code.classes.get(packed)
-        if declared is None:
+        task_class = code.classes.get(packed)
+        if task_class is None:
             with runtime.lock:
-                declared = runtime.session.tasks.declare(spec)
-                declared.keep = code.refs
-            code.classes[packed] = declared
-        return declared
+                task_class = runtime.session.tasks.declare(spec)
+                task_class.keep = code.refs
+            code.classes[packed] = task_class
+        return task_class
 
     def __reduce__(self) -> tuple[Any, ...]:
         options = for_everywhere(_global_state.runtime_if_ready(), self._options)
@@ -439,16 +443,15 @@ class RemoteFunction(CalledWithOptions):
 
 
 class _Named(RemoteFunction):
-    """A function whose tasks have a name that few others have: it goes into the argument record.
+    """A variant with a per-task name, which is sent in the argument record.
 
-    It is made for one call, mostly. For all else it becomes what it would have been at once.
+    It is usually created for a single .remote() call. Any other use turns it into a full variant.
     """
 
     def __init__(self, unnamed: RemoteFunction, name: str) -> None:
         self._unnamed, self._name = unnamed, name
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Submit one task, as any remote function does."""
         return self._unnamed._submit(args, kwargs, self._name)
 
     def __getattr__(self, attribute: str) -> Any:
@@ -459,7 +462,7 @@ class _Named(RemoteFunction):
 
 
 def _function_of(remote: RemoteFunction) -> Any:
-    """Return all that may change of it; None: so may the files that its runtime_env names."""
+    """Return the mutable part of a remote function, or None if its runtime_env may change too."""
     return None if remote._options.runtime_env else remote._function
 
 
@@ -469,12 +472,7 @@ snapshots.wrappers[RemoteFunction] = _function_of
 def with_dynamic_returns(
     function: Callable[..., Any], retried: bool | tuple[type[BaseException], ...]
 ) -> Callable[..., Any]:
-    """Return what runs in the place of a generator with num_returns="dynamic".
-
-    Args:
-        function: the generator.
-        retried: its retry_exceptions.
-    """
+    """Wrap a generator that has num_returns="dynamic". `retried` is its retry_exceptions."""
     from zray._dynamic_returns import collect, fail
 
     failing = RemoteFunction(fail, TaskOptions.parse({"num_cpus": 0}))
@@ -483,7 +481,7 @@ def with_dynamic_returns(
 
 
 def with_one_value(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return what runs in the place of a function with num_returns=1: itself, but of generators."""
+    """Wrap a generator that has num_returns=1. Other functions are returned unchanged."""
     if inspect.isgeneratorfunction(function):
         from zray._dynamic_returns import only
 
@@ -496,14 +494,14 @@ def with_one_value(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def positional(function: Callable[..., Any]) -> tuple[float, float]:
-    """Return how many positional arguments fit a function or a class."""
+    """Return the minimum and maximum number of positional arguments of a function or class."""
     if type(function) is FunctionType and not function.__dict__:
-        code = function.__code__  # A lambda in a loop has no time for a signature.
-        most = inf if code.co_flags & inspect.CO_VARARGS else code.co_argcount
+        code = function.__code__  # inspect.signature() is too slow for lambdas created in a loop.
+        maximum = inf if code.co_flags & inspect.CO_VARARGS else code.co_argcount
         if code.co_kwonlyargcount > len(function.__kwdefaults__ or ()):
-            return inf, most
-        return code.co_argcount - len(function.__defaults__ or ()), most
+            return inf, maximum
+        return code.co_argcount - len(function.__defaults__ or ()), maximum
     try:
         return fitting(signature_of(function).parameters.values())
     except (TypeError, ValueError):
-        return 0, inf  # A builtin that does not tell.
+        return 0, inf  # Some builtins have no signature.

@@ -1,8 +1,4 @@
-"""The runtime context where Ray's programs import it from.
-
-What    get_runtime_context() and RuntimeContext of zray/context.py.
-Never   has anything of its own.
-"""
+"""Re-exports the runtime context under Ray's import path."""
 
 from __future__ import annotations
 

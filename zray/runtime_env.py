@@ -1,7 +1,6 @@
-"""RuntimeEnv: the environment of tasks and actors, with a name for each of its parts.
+"""RuntimeEnv and RuntimeEnvConfig, dict subclasses that describe a runtime environment.
 
-What    Dicts, for whatever takes a runtime_env.
-Never   checks them: who is given one does (zray/options/runtime_env.py).
+They are validated when they are used (zray/options/runtime_env.py).
 """
 
 from __future__ import annotations
@@ -12,40 +11,40 @@ from zray import _import_hooks
 
 
 class RuntimeEnv(dict[str, Any]):
-    """What ``runtime_env=`` takes: ``RuntimeEnv(env_vars={"MODE": "fast"})``.
+    """A value for the ``runtime_env`` option, as in ``RuntimeEnv(env_vars={"MODE": "fast"})``.
 
     Args:
-        env_vars: environment variables of the processes.
+        env_vars: the environment variables of the workers.
         others: working_dir, py_modules, excludes, pip, uv, worker_process_setup_hook and config.
-            Those that Ray has beside them are refused where the environment is used.
+            Ray's other fields are rejected when the environment is used.
     """
 
     def __init__(self, *, env_vars: dict[str, str] | None = None, **others: Any) -> None:
-        given = {"env_vars": env_vars, **others}
-        super().__init__({name: value for name, value in given.items() if value is not None})
+        fields = {"env_vars": env_vars, **others}
+        super().__init__({name: value for name, value in fields.items() if value is not None})
 
     def set(self, name: str, value: Any) -> None:
-        """Set one of its parts."""
+        """Set a field."""
         self[name] = value
 
     def to_dict(self) -> dict[str, Any]:
-        """Return it as a plain dict."""
+        """Return the fields as a plain dict."""
         return dict(self)
 
 
 class RuntimeEnvConfig(dict[str, Any]):
-    """What a runtime_env says of how it is made, under ``config``.
+    """The ``config`` field of a runtime environment, which controls its setup.
 
     Args:
-        setup_timeout_seconds: how long the packages may take to be installed; -1: as they like.
-        eager_install: taken for Ray's programs: what nobody needs yet is not installed.
+        setup_timeout_seconds: the time limit for installing packages, or -1 for no limit.
+        eager_install: ignored. Packages are installed when a task or actor first needs them.
     """
 
     def __init__(self, setup_timeout_seconds: int = 600, eager_install: bool = True) -> None:
         super().__init__(setup_timeout_seconds=setup_timeout_seconds, eager_install=eager_install)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return it as a plain dict."""
+        """Return the fields as a plain dict."""
         return dict(self)
 
 

@@ -1,25 +1,23 @@
-"""What type checkers see of zray: remote functions, actor classes, handles, get and put.
+"""The API as type checkers see it: remote functions, actor classes, handles, get and put.
 
-What    `.remote` takes what the function takes, or for each of its first six positional arguments
-        an ObjectRef of that, and returns an ObjectRef of what the function returns.
+zray/__init__.py imports these stubs under TYPE_CHECKING, in place of the real functions. The
+programs in tests/typing/programs/ show which calls are accepted and which are errors.
 
-        Python can't map the methods of a class, so an actor's handle is, to a checker, an instance
-        of the class, and `@method` says of a method that it has `.remote`. A method without
-        `@method` runs all the same, but to a checker it has no `.remote`: an error where it is
-        called, which names the method to decorate. Any is the way out for a whole handle.
+`.remote` takes the parameters of the function, and returns an ObjectRef of its return type. Each
+of the first six positional arguments may also be an ObjectRef of the parameter's type. A ref that
+is passed by keyword is a type error, so pass refs by position.
 
-        mypy takes no notice of what a class decorator returns, and pyright then no longer takes
-        the decorated name for a type. A class that derives from Actor has `.remote` and `.options`
-        for both, with the decorator or without, and stays a type for annotations. Any other class
-        is `zray.remote(Class)` to mypy, and decorated is known to pyright.
+Python's type system cannot map over the methods of a class. An actor handle is therefore typed as
+an instance of the class, and `@method` declares that a method has `.remote`. A method without
+`@method` works at run time, but the checker reports an error at the call, which names the method to
+decorate. Annotate a handle as Any to turn these checks off.
 
-        A ref passed by keyword is an error to a checker: pass it by position.
-Caller  zray/__init__.py, under TYPE_CHECKING, in place of the functions that do the work.
-Never   imported by a running program.
-Spec    tests/typing/programs/ shows what is accepted and what is an error.
+mypy ignores the return type of a class decorator, and pyright no longer accepts a decorated class
+as a type. A subclass of Actor avoids both problems, with or without the decorator. For any other
+class, mypy understands `zray.remote(Class)`, and pyright understands the decorator too.
 """
 
-# The first overload that fits is meant: of a class before a function, of 1 before any int.
+# Overloads overlap on purpose: a class matches before a function, and 1 before any other int.
 # mypy: disable-error-code="overload-overlap"
 # pyright: reportOverlappingOverload=false
 
@@ -73,7 +71,7 @@ Retried = bool | Sequence[type[BaseException]]
 # ---------------------------------------------------------------------------------------- options
 
 class PlacedKeywords(TypedDict, total=False):
-    """Options that tasks and actors share; zray/options/table.py has the table of all of them."""
+    """The options that tasks and actors share. zray/options/table.py lists all options."""
 
     num_cpus: float | None
     num_gpus: float | None
@@ -95,7 +93,7 @@ class PlacedKeywords(TypedDict, total=False):
     writable: bool | None
 
 class TaskKeywords(PlacedKeywords, total=False):
-    """Options of tasks, but num_returns, which changes what `.remote` returns."""
+    """The options of tasks, except num_returns, which changes the return type of `.remote`."""
 
     max_retries: int | None
     retry_exceptions: Retried | None
@@ -104,7 +102,7 @@ class TaskKeywords(PlacedKeywords, total=False):
     _generator_backpressure_num_objects: int | None
 
 class ActorKeywords(PlacedKeywords, total=False):
-    """Options of actors."""
+    """The options of actors."""
 
     namespace: str | None
     get_if_exists: bool | None
@@ -120,10 +118,10 @@ class ActorKeywords(PlacedKeywords, total=False):
     isolation: Literal["process", "shared"] | None
 
 class RemoteKeywords(TaskKeywords, ActorKeywords, total=False):
-    """Options that `remote` takes before it knows whether a function or a class follows."""
+    """The options of `remote(...)`, which may be applied to a function or to a class."""
 
 class MethodKeywords(TypedDict, total=False):
-    """Options of methods, but num_returns."""
+    """The options of actor methods, except num_returns."""
 
     name: str | None
     retry_exceptions: Retried | None
@@ -134,10 +132,10 @@ class MethodKeywords(TypedDict, total=False):
 # -------------------------------------------------------------------------------- remote callables
 
 class Submit(Generic[CallableT_co]):
-    """What `.remote` is: takes the arguments of a callable, and returns what that returns.
+    """The type of `.remote`, which has the parameters and the return type of a callable.
 
-    The callable of a function from int to str is Callable[[int], ObjectRef[str]]; that of a class
-    is the class.
+    For a function from int to str, that callable is Callable[[int], ObjectRef[str]]. For an actor
+    class it is the class.
     """
 
     # `self` is matched against a Callable, because mypy does not solve A in Concatenate[A, P] from
@@ -211,15 +209,15 @@ class Submit(Generic[CallableT_co]):
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> V: ...
-    # A fan-in, `total.remote(*refs)`. What takes eight of a type is taken to be variadic, because
-    # mypy finds that a function of one argument fits a Protocol of `*args` too.
+    # A fan-in: `total.remote(*refs)`. A function that accepts eight arguments of one type counts
+    # as variadic, because mypy would match a one-argument function to a Protocol of `*args` too.
     @overload
     def __call__(
         self: Submit[Callable[Concatenate[A, A, A, A, A, A, A, A, P], V]], *args: A | ObjectRef[A]
     ) -> V: ...
 
 class SubmitEach(Generic[CallableT_co]):
-    """What `.map` is: takes items of one iterable or of several, for one call each."""
+    """The type of `.map`, which makes one call per item of one or more iterables."""
 
     @overload
     def __call__(self: SubmitEach[Callable[[A], V]], items: Iterable[A]) -> Sequence[V]: ...
@@ -238,7 +236,7 @@ class SubmitEach(Generic[CallableT_co]):
     ) -> Sequence[V]: ...
 
 class RemoteFunction(Generic[P, V]):
-    """A function behind `@remote`. P is its parameters, V what `.remote` returns."""
+    """A function decorated with `@remote`. P is its parameters, and `.remote` returns V."""
 
     @property
     def remote(self) -> Submit[Callable[P, V]]: ...
@@ -254,7 +252,7 @@ class RemoteFunction(Generic[P, V]):
     def map(self) -> SubmitEach[Callable[P, V]]: ...
 
 class ActorMethod(Generic[P, R, V]):
-    """A method behind `@method`. R is what a call from inside the class returns."""
+    """A method decorated with `@method`. A direct call returns R, and `.remote` returns V."""
 
     @property
     def remote(self) -> Submit[Callable[P, V]]: ...
@@ -269,18 +267,18 @@ class ActorMethod(Generic[P, R, V]):
     ) -> ActorMethod[P, R, list[ObjectRef[Any]]]: ...
 
 class ActorClass(Generic[CallableT_co]):
-    """A class behind `@remote`. Its `.remote` returns a handle, typed as an instance."""
+    """A class decorated with `@remote`. Its `.remote` returns a handle, typed as an instance."""
 
     @property
     def remote(self) -> Submit[CallableT_co]: ...
     def options(self, **options: Unpack[ActorKeywords]) -> ActorClass[CallableT_co]: ...
-    # The constants, static and class methods of the class: no type says "what T itself has".
+    # No type can express the constants, static methods and class methods of the wrapped class.
     def __getattr__(self, name: str) -> Any: ...
 
 class Actor:
-    """Base for actor classes that checkers of every make are to understand."""
+    """A base class for actors that all type checkers understand."""
 
-    # As in Submit; a descriptor that returned one would lose the parameters to mypy.
+    # These overloads repeat Submit's, because mypy would lose the parameters in a descriptor.
     @overload
     @classmethod
     def remote(
@@ -363,7 +361,7 @@ class Actor:
 # ------------------------------------------------------------------------------------- decorators
 
 class RemoteDecorator(Protocol):
-    """What `remote(...)` returns when it is given options."""
+    """The decorator that `remote(...)` returns."""
 
     @overload
     def __call__(self, target: ActorT, /) -> ActorT: ...
@@ -377,14 +375,12 @@ class RemoteDecorator(Protocol):
     def __call__(self, target: Callable[P, R], /) -> RemoteFunction[P, ObjectRef[R]]: ...
 
 class SeveralReturnsDecorator(Protocol):
-    """What `remote(num_returns=n)` returns: it makes tasks of several refs."""
+    """The decorator that `remote(num_returns=n)` returns. Its tasks return a list of refs."""
 
-    def __call__(self, target: Callable[P, Any], /) -> RemoteFunction[P, list[ObjectRef[Any]]]:
-        """Make a function remote."""
-        ...
+    def __call__(self, target: Callable[P, Any], /) -> RemoteFunction[P, list[ObjectRef[Any]]]: ...
 
 class MethodDecorator(Protocol):
-    """What `method(...)` returns when it is given options."""
+    """The decorator that `method(...)` returns."""
 
     @overload
     def __call__(
@@ -404,13 +400,11 @@ class MethodDecorator(Protocol):
     ) -> ActorMethod[P, R, ObjectRef[R]]: ...
 
 class SeveralReturnsMethodDecorator(Protocol):
-    """What `method(num_returns=n)` returns."""
+    """The decorator that `method(num_returns=n)` returns."""
 
     def __call__(
         self, function: Callable[Concatenate[Any, P], R], /
-    ) -> ActorMethod[P, R, list[ObjectRef[Any]]]:
-        """Mark a method."""
-        ...
+    ) -> ActorMethod[P, R, list[ObjectRef[Any]]]: ...
 
 @overload
 def remote(target: ActorT, /) -> ActorT: ...
@@ -463,6 +457,6 @@ def wait(
     fetch_local: bool = True,
 ) -> tuple[list[T], list[T]]: ...
 
-# A handle is typed as an instance of its class, and which class a name stands for is not known.
+# A handle is typed as an instance of its class, which is unknown for a named actor.
 def kill(actor: object, *, no_restart: bool = True) -> None: ...
 def get_actor(name: str, namespace: str | None = None) -> Any: ...

@@ -1,9 +1,4 @@
-"""What the node says of itself: nodes, resources, GPUs.
-
-What    nodes, cluster_resources, available_resources, get_gpu_ids, as Ray has them; ask() puts any
-        question of INSPECT.
-Never   keeps an answer: each call asks again.
-"""
+"""Queries about the cluster's nodes, resources and GPUs. Results are never cached."""
 
 from __future__ import annotations
 
@@ -15,14 +10,14 @@ from zray.protocol import messages
 
 
 def ask(what: str, *, address: str | None = None, **arguments: Any) -> Any:
-    """Return the node's answer to one question, as plain Python types.
+    """Send an inspection query to a node, and return its reply as plain Python values.
 
     Args:
-        what: status, nodes, resources, actors, workers, tasks, objects, jobs; of all nodes state,
-            summary, cluster_status, why, log.
-        address: the directory of the node to ask, for who is no driver of it; None: this
-            program's node.
-        arguments: what the question takes, such as limit=1000 for objects.
+        what: the query. For the node itself: status, nodes, resources, actors, workers, tasks,
+            objects or jobs. For the whole cluster: state, summary, cluster_status, why or log.
+        address: the directory of the node to query, which needs no zray.init(). The default is this
+            process's node.
+        arguments: the query's parameters, such as limit=1000 for objects.
     """
     if address is None:
         return _global_state.runtime().rpc.request(messages.INSPECT, what, arguments)
@@ -31,41 +26,44 @@ def ask(what: str, *, address: str | None = None, **arguments: Any) -> Any:
 
 
 def nodes() -> list[dict[str, Any]]:
-    """Return a dict for each node: NodeID, Alive, NodeManagerHostname, Resources, Labels, …
+    """Return a dict for each node of the cluster.
 
-    Nodes that are gone come last: their ``Alive`` is False, and ``DeathReason`` says why.
+    The keys include NodeID, Alive, NodeManagerHostname, Resources and Labels. Dead nodes come last.
+    Their ``Alive`` is False, and ``DeathReason`` gives the cause.
     """
     rows: list[dict[str, Any]] = ask("nodes", dead=True)
     return rows
 
 
 def get_node_ip_address() -> str:
-    """Return the address at which other nodes reach this one; of a node that is alone 127.0.0.1."""
-    own = _global_state.runtime().connection.node.hex()
-    found: list[str] = [row["NodeManagerAddress"] for row in nodes() if row["NodeID"] == own]
-    return found[0] if found and found[0] else "127.0.0.1"
+    """Return the IP address at which other nodes reach this one, or 127.0.0.1 outside a cluster."""
+    node_id = _global_state.runtime().connection.node.hex()
+    addresses: list[str] = [
+        row["NodeManagerAddress"] for row in nodes() if row["NodeID"] == node_id
+    ]
+    return addresses[0] if addresses and addresses[0] else "127.0.0.1"
 
 
 def cluster_resources() -> dict[str, float]:
-    """Return what all nodes have in total, amount by name; memory in bytes."""
+    """Return the total resources of the cluster, by name. Memory is in bytes."""
     totals: dict[str, float] = ask("resources")["total"]
     return totals
 
 
 def available_resources() -> dict[str, float]:
-    """Return what is free now, amount by name; names of which nothing is free are left out.
+    """Return the currently free resources of the cluster, by name, omitting exhausted ones.
 
-    The answer may be old when it is here: tasks start and end all the time.
+    The result is a snapshot and may already be out of date.
     """
     free: dict[str, float] = ask("resources")["available"]
     return {name: amount for name, amount in free.items() if amount > 0}
 
 
 def get_gpu_ids() -> list[int] | list[str]:
-    """Return the GPUs that the running task or actor holds: [] in a driver, or without GPUs."""
+    """Return the ids of the GPUs assigned to the current task or actor, or [] in a driver."""
     if not _global_state.in_worker:
         return []
     from zray.context import get_runtime_context
 
-    given: list[str] = get_runtime_context().get_accelerator_ids().get("GPU", [])
-    return [int(each) for each in given] if all(each.isdigit() for each in given) else given
+    ids: list[str] = get_runtime_context().get_accelerator_ids().get("GPU", [])
+    return [int(gpu) for gpu in ids] if all(gpu.isdigit() for gpu in ids) else ids

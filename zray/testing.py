@@ -1,9 +1,8 @@
-"""Several nodes on this machine, for tests and for development.
+"""Multi-node clusters on one machine, for tests and development.
 
-What    Cluster starts nodes as processes of their own, each with a directory, an object store and
-        workers, joined over TCP with keys made for them alone; it kills, stops and removes them.
-Never   touches a node that it has not started, or leaves a process, file or key behind: its nodes
-        end with this process, even where that is killed.
+Each node is a separate process with its own directory, object store and workers. The nodes connect
+over TCP with keys generated for the cluster. They exit with the process that started them, even if
+it is killed, and leave no processes, files or keys behind.
 """
 
 from __future__ import annotations
@@ -34,14 +33,12 @@ _STORE_BYTES = 256 << 20
 class TestNode:
     """A node of a Cluster.
 
-    Args:
-        directory: where it lives: what zray.init(address=...) takes, and where node.log is.
-        pid: of the node's process; its workers are children's children of it.
-        node_id: in hex, as zray.nodes() and get_runtime_context().get_node_id() tell it.
-        address: "HOST:PORT" at which other nodes reach it.
+    Attributes:
+        directory: the node's directory, which contains node.log and can be passed to zray.init().
+        pid: the id of the node process. Its workers are its grandchildren.
     """
 
-    __test__: ClassVar[bool] = False  # pytest takes a class of this name for a test.
+    __test__: ClassVar[bool] = False  # Stops pytest from collecting this class.
 
     directory: str
     pid: int
@@ -50,44 +47,44 @@ class TestNode:
 
     @property
     def node_id(self) -> str:
-        """Another one when the node, declared dead by the others, has begun another life."""
+        """The node's id in hex. It changes if the node rejoins after being declared dead."""
         return str(self._tells()["node"])
 
     @property
     def address(self) -> str:
-        """Where other nodes reach it."""
+        """The "HOST:PORT" at which other nodes reach this one."""
         return str(self._tells()["address"]).removeprefix("tcp://")
 
     def _tells(self) -> dict[str, Any]:
-        """Return what the node has told of itself; of a dead one, what it told last."""
-        # Between two lives the file may be half written.
+        """Return the contents of node.json, or the last readable version of it."""
+        # The file may be half written while the node rejoins.
         with contextlib.suppress(OSError, ValueError):
             self._told.update(json.loads(Path(self.directory, "node.json").read_text()))
         return self._told
 
 
 class Cluster:
-    """Some nodes on this machine. A context manager; empty until add_node() is called.
+    """A cluster of nodes on this machine. It is empty until add_node() is called.
+
+    Use it as a context manager to stop all nodes on exit. It cannot simulate a network partition:
+    that needs administrator rights, and a node paused with SIGSTOP is slow, not partitioned.
 
     Args:
-        keys: give the nodes keys of their own, so that nobody else on this machine can join or
-            run code on them. False saves the encryption, where the machine is yours alone.
-
-    There is no partition(): processes of one machine cannot be cut off from each other without
-    the rights of an administrator, and a stopped process (SIGSTOP) is a slow node, not a cut one.
+        keys: whether to generate keys, so that other users of this machine cannot join the cluster
+            or run code on it. On a private machine, False saves the cost of encryption.
     """
 
     def __init__(self, *, keys: bool = True) -> None:
         self._nodes: list[TestNode] = []
         self._keys: str | None = None
         self._key_folders: list[str] = []
-        """Of the nodes that joined the first one."""
+        """The key directories issued to the nodes after the head node."""
         self._keys_at: dict[str, str] = {}
-        """The folder of keys of each node, by its directory."""
+        """Each node's key directory, by node directory."""
         self._dead: list[str] = []
-        """Directories of killed nodes, kept for a look at their logs."""
+        """The directories of dead nodes, which are kept for their logs."""
         self._processes: dict[str, list[Any]] = {}
-        """Of each dead node: its processes as they were when it died."""
+        """The processes that each dead node had when it was stopped."""
         if keys:
             from zray.net.curve import ClusterKeys
 
@@ -96,28 +93,29 @@ class Cluster:
 
     @property
     def nodes(self) -> list[TestNode]:
-        """The nodes that live, the oldest first."""
+        """The live nodes, oldest first."""
         return [node for node in self._nodes if node._process.poll() is None]
 
     @property
     def has_lost_nodes(self) -> bool:
-        """Whether one has died that nobody has removed."""
+        """Whether a node has died without being removed."""
         return len(self.nodes) < len(self._nodes)
 
     @property
     def address(self) -> str:
-        """What zray.init(address=...) takes: the directory of the oldest node.
+        """The address for zray.init(), which is the directory of the oldest live node.
 
-        Raises NodeStartError where the cluster has no node.
+        Raises:
+            NodeStartError: the cluster has no node.
         """
-        living = self.nodes
-        if not living:
+        live_nodes = self.nodes
+        if not live_nodes:
             raise errors.NodeStartError("the cluster has no node: call add_node() first")
-        return living[0].directory
+        return live_nodes[0].directory
 
     @property
     def keys(self) -> str | None:
-        """Folder of the keys of its nodes, which a driver at zray:// needs; None: it has none."""
+        """The key directory that a zray:// driver needs, or None if the cluster has no keys."""
         return self._keys
 
     # -- nodes -----------------------------------------------------------------------------------
@@ -133,23 +131,24 @@ class Cluster:
         object_store_memory: int = _STORE_BYTES,
         voter: bool = False,
     ) -> TestNode:
-        """Start a node; returns once all nodes know each other.
+        """Start a node, and return when all nodes know each other.
 
         Args:
-            num_cpus: CPUs it offers, however many the machine has.
-            num_gpus: GPUs it offers; None: those found.
-            memory: bytes offered as resource "memory"; None: what the cgroup allows.
-            resources: custom resources, name to amount.
-            labels: what it is called by, name to value.
-            object_store_memory: bytes of shared memory for objects.
-            voter: keep the cluster's tables too: with three such nodes, the first among them, any
-                one may be killed.
+            num_cpus: the number of CPUs that the node offers, regardless of the machine's.
+            num_gpus: the number of GPUs that the node offers. They are detected by default.
+            memory: the amount of the "memory" resource, in bytes. The default follows the cgroup
+                limit.
+            resources: custom resources, as a mapping from name to amount.
+            labels: the node's labels, as a mapping from name to value.
+            object_store_memory: the size of the shared-memory object store in bytes.
+            voter: whether the node is a Raft voter of the GCS. With three voters, counting the
+                first node, the cluster survives the loss of any one node.
 
         Raises:
-            OptionError: a wrong value.
-            NodeStartError: it did not come up, or the others do not answer.
+            OptionError: a value is invalid.
+            NodeStartError: the node failed to start or could not reach the others.
         """
-        given = {
+        options = {
             "num_cpus": num_cpus,
             "num_gpus": num_gpus,
             "memory": memory,
@@ -157,13 +156,13 @@ class Cluster:
             "labels": labels or {},
             "object_store_memory": object_store_memory,
         }
-        # Not from variables or files: a test asks for what it needs and gets nothing else.
+        # Ignore environment variables and configuration files, so that tests are reproducible.
         settings = config.resolve(
-            given, environ={}, folder=os.sep, called="Cluster.add_node()"
+            options, environ={}, folder=os.sep, called="Cluster.add_node()"
         ).node()
         cluster: dict[str, Any] = {
             "head": not self.nodes,
-            "join": [f"tcp://{each.address}" for each in self.nodes[:1]],
+            "join": [f"tcp://{peer.address}" for peer in self.nodes[:1]],
             "voter": voter,
         }
         directory = nodes.new_directory()
@@ -186,44 +185,45 @@ class Cluster:
         return node
 
     def _keys_of_next(self, *, is_head: bool) -> str:
-        """Return the folder of the next node's keys: a pair of its own each."""
+        """Return the key directory for a new node. Each node gets its own key pair."""
         from zray.net.curve import ClusterKeys, Role
 
         assert self._keys is not None
         if is_head:
             return self._keys
-        # A dead head's list is not the cluster's any more, where others have the tables.
-        folders = (self._keys_at[node.directory] for node in self.nodes)
-        living = (keys for keys in map(ClusterKeys.load, folders) if keys.is_authority)
-        authority = next(living, None) or ClusterKeys.load(self._keys)
+        # Prefer a live authority: a dead head's ACL is stale if other nodes hold the GCS.
+        directories = (self._keys_at[node.directory] for node in self.nodes)
+        authorities = (keys for keys in map(ClusterKeys.load, directories) if keys.is_authority)
+        authority = next(authorities, None) or ClusterKeys.load(self._keys)
         name = f"node-{len(self._key_folders) + 1}"
-        folder = os.path.join(self._keys, name)
-        authority.issue(name, Role.NODE, folder)
-        # The cluster would tell them, unless the authority's node is gone.
-        for known in self._key_folders:
-            ClusterKeys.load(known).adopt(
+        directory = os.path.join(self._keys, name)
+        authority.issue(name, Role.NODE, directory)
+        # Update the other nodes' ACLs directly, because the authority's node may be dead.
+        for issued in self._key_folders:
+            ClusterKeys.load(issued).adopt(
                 authority.roster.plain(), authority.pair(Role.NODE).public
             )
-        self._key_folders.append(folder)
-        return folder
+        self._key_folders.append(directory)
+        return directory
 
     def kill_node(self, node: TestNode) -> None:
-        """Kill a node with SIGKILL and return at once: others find out by themselves.
+        """Kill a node with SIGKILL, without waiting for the other nodes to detect the failure.
 
-        Its workers and the rest of its processes end because it is gone. Its directory is kept
-        until the cluster ends, for a look at node.log.
+        The node's workers and other processes exit by themselves. Its directory, with node.log, is
+        kept until the cluster shuts down.
         """
         self._take_out(node)
         os.kill(node.pid, signal.SIGKILL)
         node._process.wait()
 
     def remove_node(self, node: TestNode, *, graceful: bool = True) -> None:
-        """End a node and return when its processes are gone and the others know.
+        """Remove a node, and return when its processes have exited and the other nodes know.
 
         Args:
-            node: which.
-            graceful: as `zray-node drain --force` does it: work, actors that may restart and
-                sole copies move to other nodes first, for ten seconds at most. False: SIGKILL.
+            node: the node to remove.
+            graceful: if true, drain the node for at most ten seconds, like `zray-node drain
+                --force`: tasks, restartable actors and the only copies of objects move to other
+                nodes. If false, kill it with SIGKILL.
         """
         self._take_out(node)
         if graceful:
@@ -236,7 +236,7 @@ class Cluster:
             self._await_all()
 
     def stop_node(self, node: TestNode) -> None:
-        """End a node at once, in good order: what it runs is lost, and others know of it."""
+        """Stop a node with SIGTERM, without draining it, and wait until the other nodes know."""
         self._take_out(node)
         os.kill(node.pid, signal.SIGTERM)
         self._await_end(node)
@@ -244,33 +244,34 @@ class Cluster:
             self._await_all()
 
     def wait_for_nodes(self, count: int, *, timeout_s: float = 10.0) -> None:
-        """Wait until every living node knows of ``count`` nodes, itself included.
+        """Wait until every live node sees ``count`` nodes, including itself.
 
-        Raises GetTimeoutError, with how many each one knows, when that takes longer.
+        Raises:
+            GetTimeoutError: the timeout expired. The message gives each node's count.
         """
 
         def known() -> dict[str, int]:
-            return {each.node_id: _known_to(each) for each in self.nodes}
+            return {node.node_id: _known_to(node) for node in self.nodes}
 
-        seen = known()
+        counts = known()
         deadline = time.monotonic() + timeout_s
-        while not seen or set(seen.values()) != {count}:
+        while not counts or set(counts.values()) != {count}:
             if time.monotonic() > deadline:
                 raise errors.GetTimeoutError(
                     f"after {timeout_s:g} s the nodes do not all know of {count} nodes; known to"
-                    f" each: {seen}",
+                    f" each: {counts}",
                     timeout_s=timeout_s,
                 )
             time.sleep(_POLL_S)
-            seen = known()
+            counts = known()
 
     def _await_all(self) -> None:
         self.wait_for_nodes(len(self.nodes), timeout_s=NODE_JOIN_TIMEOUT_S)
 
-    # -- the end ---------------------------------------------------------------------------------
+    # -- shutdown --------------------------------------------------------------------------------
 
     def shutdown(self) -> None:
-        """Disconnect this process where it is connected here, and end all nodes. Safe to repeat."""
+        """Stop all nodes, and disconnect this process if it is connected to one. Idempotent."""
         if (
             _global_state.is_initialized()
             and _global_state.runtime().connection.directory in self._directories()
@@ -279,7 +280,7 @@ class Cluster:
         leaving, self._nodes = self._nodes, []
         for node in leaving:
             self._remember_processes(node)
-            # Not killed: a node removes the files of its workers and its spilled objects.
+            # Use SIGTERM, so that the node removes its workers' files and spilled objects.
             with contextlib.suppress(ProcessLookupError):
                 node._process.terminate()
         for node in leaving:
@@ -308,18 +309,18 @@ class Cluster:
         self._remember_processes(node)
 
     def _remember_processes(self, node: TestNode) -> None:
-        """Once a node is dead nobody can tell which processes were its own."""
+        """Record a node's processes while it is alive. Afterwards they cannot be identified."""
         import psutil
 
         self._dead.append(node.directory)
         if node._process.poll() is not None:
-            return  # It has ended by itself, and its pid may be somebody else's by now.
+            return  # The node has already exited, and its pid may have been reused.
         with contextlib.suppress(psutil.NoSuchProcess):
             self._processes[node.directory] = psutil.Process(node.pid).children(recursive=True)
 
-    def _await_end(self, node: TestNode, more_s: float = 0.0) -> None:
+    def _await_end(self, node: TestNode, extra_s: float = 0.0) -> None:
         try:
-            node._process.wait(_END_TIMEOUT_S + more_s)
+            node._process.wait(_END_TIMEOUT_S + extra_s)
         except subprocess.TimeoutExpired:
             node._process.kill()
             node._process.wait()
@@ -331,7 +332,7 @@ def _known_to(node: TestNode) -> int:
         with Observer(node.directory) as observer:
             return int(observer.ask("cluster")["nodes"])
     except errors.ClusterError:
-        return 0  # It has died, and whoever waits for it is told how many know it.
+        return 0  # The node has died. The caller's timeout error shows this count.
 
 
 def _lives(process: Any) -> bool:
@@ -343,9 +344,9 @@ def _lives(process: Any) -> bool:
         return False
 
 
-def _await_gone(processes: list[Any], what: str) -> None:
+def _await_gone(processes: list[Any], description: str) -> None:
     deadline = time.monotonic() + _END_TIMEOUT_S
     while any(map(_lives, processes)):
         if time.monotonic() > deadline:
-            raise errors.NodeDiedError(f"{what} have not ended after {_END_TIMEOUT_S:g} s")
+            raise errors.NodeDiedError(f"{description} have not ended after {_END_TIMEOUT_S:g} s")
         time.sleep(_POLL_S)

@@ -1,8 +1,4 @@
-"""ObjectRef where Ray's programs import it from to annotate their functions.
-
-What    The class of zray/refs.py.
-Never   has anything of its own.
-"""
+"""Re-exports ObjectRef under the path that Ray programs use for annotations."""
 
 from __future__ import annotations
 

@@ -193,7 +193,7 @@ def test_the_fencing_token_of_an_actor_grows_with_each_of_its_lives(kind, option
 
 
 def test_outside_of_actors_there_is_no_fencing_token():
-    with pytest.raises(UserError, match=r"fencing_token\(\) is known inside an actor's methods"):
+    with pytest.raises(UserError, match=r"fencing_token\(\) is available only inside an actor"):
         zray.fencing_token()
     with pytest.raises(UserError, match=r"fencing_token\(\)"):
         zray.get(zray.remote(zray.fencing_token).remote(), timeout=20)

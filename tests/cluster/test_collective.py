@@ -151,7 +151,7 @@ def test_arrays_that_cannot_take_a_result_are_refused():
     with pytest.raises(ValueError, match="read-only"):
         col.allreduce(fixed, "one")
     col.allreduce(np.ones((3, 0)), "one")  # Nothing lies over itself there.
-    with pytest.raises(ValueError, match="several elements in one place"):
+    with pytest.raises(ValueError, match="overlapping elements"):
         col.allreduce(np.lib.stride_tricks.as_strided(np.ones(1), (3,), (0,)), "one")
     with pytest.raises(TypeError, match="can't be reduced"):
         col.allreduce(np.array(["a"]), "one")
@@ -164,5 +164,5 @@ def test_arrays_that_cannot_take_a_result_are_refused():
     col.destroy_collective_group("one")
     with pytest.raises(RuntimeError, match="no group 'one'"):
         col.barrier("one")
-    with pytest.raises(AttributeError, match="CPUs"):
+    with pytest.raises(AttributeError, match="CPU memory"):
         _ = col.allreduce_multigpu  # type: ignore[attr-defined]

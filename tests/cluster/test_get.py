@@ -199,7 +199,7 @@ def test_a_pool_of_processes_raises_when_one_call_has_failed():
 
 def test_as_completed_ends_at_its_time():
     slow = sleep.remote(LONG_S)
-    with pytest.raises(TimeoutError, match="1 of 2 refs are late"):
+    with pytest.raises(TimeoutError, match="1 of 2 refs are not ready"):
         list(as_completed([sleep.remote(0), slow], timeout=1))
     cancel([slow])
 

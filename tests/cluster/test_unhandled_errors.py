@@ -148,7 +148,7 @@ def test_of_errors_that_were_asked_for_or_meant_nothing_is_said(place: Place, te
 )
 def test_an_error_that_nobody_asked_for_is_told_once(place: Place, text: str, who: str) -> None:
     err = _stderr(place, text)
-    assert err.count("an error that nobody asked for") == 1, err
+    assert err.count("unhandled error") == 1, err
     assert re.search(rf"{re.escape(who)}.* raised ValueError: nobody asked", err), err
     assert "more like it" not in err
     assert "in fail" in err or "in __init__" in err, "its traceback"
@@ -157,7 +157,7 @@ def test_an_error_that_nobody_asked_for_is_told_once(place: Place, text: str, wh
 def test_alike_errors_are_counted_and_others_are_not(place: Place) -> None:
     others = "actor = Actor.remote(); actor.fail.remote()"
     err = _stderr(place, f"refs = [fail.remote() for _ in range(42)]; del refs; {others}")
-    assert err.count("an error that nobody asked for") == 2, err
+    assert err.count("unhandled error") == 2, err
     counted = re.findall(r"… and (\d+) more like it", err)
     assert sum(map(int, counted)) == 41, err
 
@@ -171,7 +171,7 @@ def test_errors_in_a_task_that_nobody_asked_for_are_told_by_its_worker(place: Pl
     zray.get(parent.remote())
     """
     err = _stderr(place, text.replace("\n    ", "\n"))
-    assert err.count("nobody asked for: fail") == 1, err
+    assert err.count("unhandled error: fail") == 1, err
 
 
 def test_it_can_be_turned_off(place: Place) -> None:
@@ -212,5 +212,5 @@ def test_an_error_of_a_ref_that_a_task_has_returned_is_told_by_who_waits_for_it(
     del dropped, asked
     """
     err = _stderr(place, text.replace("\n    ", "\n"))
-    assert err.count("nobody asked for: fail") == 1, err
+    assert err.count("unhandled error: fail") == 1, err
     assert "more like it" not in err

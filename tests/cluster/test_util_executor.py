@@ -158,7 +158,7 @@ def test_what_cannot_be_sent_is_the_error_of_its_future_alone(executor):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"initializer": print}, "Pool has workers of its own"),
+        ({"initializer": print}, "Pool, which has its own workers"),
         ({"mp_context": None}, "in its own way"),
         ({"num_returns": 2}, "one result"),
         ({"no_such_option": 1}, "no_such_option"),

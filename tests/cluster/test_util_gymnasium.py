@@ -248,6 +248,6 @@ def test_a_dead_worker_is_named_and_close_ends_all_actors(actors, who):
     os.kill(environments.call("where")[2], signal.SIGKILL)
     with pytest.raises(zray.exceptions.ActorError) as caught:
         environments.step(environments.action_space.sample())
-    assert f"{who} lived there." in caught.value.__notes__
+    assert f"{who} ran in that actor." in caught.value.__notes__
     environments.close()
     assert not [each for each in list_actors() if each["state"] == "ALIVE"]

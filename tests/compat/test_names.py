@@ -117,7 +117,7 @@ def test_what_is_no_ref_or_handle_has_a_wrong_value_and_type(call):
 
 def test_a_row_of_the_state_says_which_columns_it_has():
     row = ray.util.state.list_nodes(timeout=10)[0]
-    with pytest.raises(ray.exceptions.OptionError, match="2 s to answer"):
+    with pytest.raises(ray.exceptions.OptionError, match="at least 2 s"):
         ray.util.state.get_node(row["node_id"], timeout=1)
     with pytest.raises(KeyError, match="no column 'instance_id'; it has node_id"):
         row["instance_id"]

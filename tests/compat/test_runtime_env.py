@@ -331,7 +331,7 @@ def test_packages_with_which_no_worker_could_begin_are_refused(tmp_path, cache):
 @pytest.mark.parametrize(
     ("env", "words"),
     [
-        ({"working_dir": "/not/there"}, "is not there"),
+        ({"working_dir": "/not/there"}, "does not exist"),
         ({"working_dir": "s3://bucket/project.zip"}, "download it first"),
         ({"conda": "mine"}, "name the packages with pip or uv"),
         ({"worker_process_setup_hook": "set_up"}, "must say 'module.function'"),

@@ -105,12 +105,12 @@ def test_the_drawing_at_the_top_is_the_tree() -> None:
     for line in (errors.__doc__ or "").splitlines():
         if "── " in line:
             before, after = line.split("── ", 1)
-            depth = (len(before) - len("        ├")) // 4 + 1
+            depth = (len(before) - len("├")) // 4 + 1
             name = after.split()[0]
             path[depth:] = [name]
             drawn[name] = path[depth - 1]
-        elif line.startswith("What    "):
-            path = [line.split()[1]]
+        elif line == "ZrayError":
+            path = [line]
     real = {cls.__name__: cls.__bases__[0].__name__ for cls in ALL if cls is not ZrayError}
     assert drawn == real
 

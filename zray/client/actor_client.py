@@ -54,14 +54,14 @@ class ActorClient:
 
     @property
     def current_actor(self) -> bytes:
-        """The actor whose code runs in the calling thread; b"" outside of actors."""
+        """The actor whose code runs in the calling thread, or b"" outside an actor."""
         execution = None if self._hooks.execution is None else self._hooks.execution()
         return b"" if execution is None else execution.place.actor_id
 
     def snapshot(
         self, route: ActorRoute, method: str | bytes, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Arguments:
-        """Encode the arguments of a call that is deferred."""
+        """Encode the arguments of a deferred call."""
         if route.data_only or self.sends_data_only:
             from zray.client.data_calls import data_arguments  # Few programs need it.
 
@@ -75,13 +75,13 @@ class ActorClient:
         details: ActorSpec,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        keep: Sequence[ObjectRef[Any]],
+        keepalive: Sequence[ObjectRef[Any]],
     ) -> tuple[ObjectRef[Any], ActorRoute]:
-        """Ask the node for an actor; raises NameTakenError where its name is taken."""
+        """Ask the node to create an actor. Raise NameTakenError if its name is taken."""
         self._connection.refuse_reentry()
-        packed = encode_arguments(self._client, args, kwargs)
-        record, ref_args = packed.place(self._client), packed.ref_args
-        taken = [*ref_args, *(ref.key for ref in packed.encoded.refs)]
+        arguments = encode_arguments(self._client, args, kwargs)
+        record, ref_args = arguments.place(self._client), arguments.ref_args
+        dependencies = [*ref_args, *(ref.key for ref in arguments.encoded.refs)]
         session = self._session
         with self._lock:
             number = session.tasks.take_numbers()
@@ -90,10 +90,10 @@ class ActorClient:
             route.watched = True
             session.references.created(number)
             data = record.pack() if session.resolver.resolve_now(record, ref_args, actor) else None
-            if pinned := [*keep, *packed.keep]:
-                for each in pinned:
-                    session.references.share(each.key)
-                details = {**details, "pins": [each.id for each in pinned]}
+            if pinned := [*keepalive, *arguments.keep]:
+                for pin in pinned:
+                    session.references.share(pin.key)
+                details = {**details, "pins": [pin.id for pin in pinned]}
             if creator := self.current_actor:
                 details = {**details, "creator": creator}
             creation = (messages.CREATE_ACTOR, actor, class_id, details, data)
@@ -102,8 +102,8 @@ class ActorClient:
         if details["name"] is not None:
             self._create_named(route, number, creation)
         ref: ObjectRef[Any] = ObjectRef(self._client, number)
-        if taken:
-            self._lineage.called(number, details["class"], taken)
+        if dependencies:
+            self._lineage.called(number, details["class"], dependencies)
         if data is None:
             with self._lock:
                 session.arguments_later(route, record, ref_args, pinned)
@@ -116,16 +116,16 @@ class ActorClient:
         except BaseException:
             with self._lock:
                 self._session.actors.routes.pop(route.actor, None)
-            # After a Ctrl-C the node may be making it: nobody will ever have a handle of it.
+            # After a Ctrl-C the node may still create the actor, which would have no handle.
             self._client.garbage.append(number)
             raise
 
     @contextmanager
     def held_answer(self) -> Generator[bytes]:
-        """Name an object of ours that holds what a node's answer refers to, until we do.
+        """Yield the id of a temporary object that pins the references in a reply of the node.
 
-        The node takes that hold before it answers, and an answer that nobody reads (Ctrl-C) is
-        given up like any other object.
+        The node adds the references before it replies. If a Ctrl-C prevents reading the reply, they
+        are released with the temporary object.
         """
         self._connection.refuse_reentry()
         with self._lock:
@@ -138,7 +138,7 @@ class ActorClient:
 
     @whole
     def watch(self, actor: bytes, pending_calls_max: int) -> ActorRoute:
-        """Return the route of an actor made elsewhere; the node will tell its state."""
+        """Return the route to an actor of another process, and subscribe to its state."""
         with self._lock:
             route = self._session.actors.route(actor, pending_calls_max)
             if not route.watched:
@@ -148,17 +148,18 @@ class ActorClient:
 
     @whole
     def kill(self, actor: bytes, class_name: str, *, no_restart: bool) -> None:
-        """End a life of an actor; returns when it is over, and its name free if it was the last."""
+        """Kill an actor's incarnation and wait for its exit. `no_restart` also frees its name."""
         cause = _killed(actor, class_name)
         if self._hooks.before_kill is not None:
             self._hooks.before_kill(actor, cause)
-        lives = self._client.rpc.request(messages.KILL_ACTOR, actor, no_restart)
-        # The news of it may be unread still; no call from here is to be sent to that life.
+        incarnations = self._client.rpc.request(messages.KILL_ACTOR, actor, no_restart)
+        # The notification may still be unread, and no new call may go to that incarnation.
         with self._lock:
             if no_restart:
                 self._session.actors.state_changed(actor, "DEAD", None, None, 1 << 30, cause)
             else:
-                self._session.actors.life_ended(actor, lives - 2)  # The first has the number 0.
+                # Incarnations count from 0.
+                self._session.actors.life_ended(actor, incarnations - 2)
             self._session.after_arrival()
         self._connection.followers.wake_all()
 
@@ -175,25 +176,25 @@ class ActorClient:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         retries: int,
-        keep: object,
+        keepalive: object,
     ) -> int:
-        """Call an actor; returns the number of the first return."""
+        """Submit an actor call and return the number of its first return."""
         data = plain_arguments(args, kwargs, INLINE_BYTES_MAX)
         if data is not None:
-            return self._send_call(route, method, returns, data, keep, retries)
+            return self._send_call(route, method, returns, data, keepalive, retries)
         call = encode_arguments(self._client, args, kwargs)
-        # A journal keeps the arguments of its calls, and would keep a whole slab for one of them.
+        # A journal keeps the arguments of its calls, and would pin a whole slab for each.
         record = call.place(self._client, None if route.is_journaled else self._slab)
         if call.keep:
-            keep = keep, call.keep
+            keepalive = keepalive, call.keep
             if self._hooks.before_passing is not None:
                 self._hooks.before_passing(call.keep)
-        taken = [*call.ref_args]
+        dependencies = [*call.ref_args]
         if call.encoded.refs:
-            taken += [ref.key for ref in call.encoded.refs]
-        number = self._send_call(route, method, returns, record, keep, retries, call.ref_args)
-        if taken and not self._lineage.is_crowded():
-            self._lineage.called(number, (route.actor, method), taken)
+            dependencies += [ref.key for ref in call.encoded.refs]
+        number = self._send_call(route, method, returns, record, keepalive, retries, call.ref_args)
+        if dependencies and not self._lineage.is_crowded():
+            self._lineage.called(number, (route.actor, method), dependencies)
         return number
 
     def call_with_data(
@@ -204,37 +205,37 @@ class ActorClient:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         retries: int,
-        keep: object,
+        keepalive: object,
     ) -> int:
-        """Do as call() does, with arguments that no reader unpickles.
+        """Submit a call like call(), with arguments that the receiver need not unpickle.
 
         Raises:
-            SerializationError: an argument is no data.
-            OptionError: the call has options that are code, or is larger than one of data may be.
+            SerializationError: an argument is not plain data.
+            OptionError: an option contains code, or the arguments are too large.
         """
-        from zray.client.data_calls import data_arguments  # Few need it.
+        from zray.client.data_calls import data_arguments  # Few programs need it.
 
         if args and isinstance(args[0], Arguments):  # A deferred call.
             data = args[0].encoded.inband
         else:
             data = data_arguments(method, args, kwargs)
-        return self._send_call(route, method, returns, data, keep, retries)
+        return self._send_call(route, method, returns, data, keepalive, retries)
 
     def call_packed(
         self, route: ActorRoute, method: str | bytes, returns: int, data: bytes, **rest: Any
     ) -> int:
-        """Call an actor as call() does; the call leaves with the next flush().
+        """Queue a call for the next flush. Its arguments are already encoded (safe_codec.py).
 
         Args:
-            route: to the actor.
-            method: its name, or packed spec.
-            returns: how many.
-            data: the arguments, a blob of data already (zray/serialization/safe_codec.py).
-            rest: keep and retries.
+            method: the method's name, or its packed spec.
+            rest: `keepalive` and `retries`, as for call().
         """
         if len(data) > INLINE_BYTES_MAX:
             call = Arguments.of(blob.Encoded.of_data(data))
-            data, rest["keep"] = call.place(self._client).pack(), (rest["keep"], call.keep)
+            data, rest["keepalive"] = (
+                call.place(self._client).pack(),
+                (rest["keepalive"], call.keep),
+            )
         return self._send_call(route, method, returns, data, leaves=False, **rest)
 
     def _send_call(
@@ -243,41 +244,41 @@ class ActorClient:
         method: str | bytes,
         returns: int,
         arguments: bytes | ArgumentRecord,
-        keep: object,
+        keepalive: object,
         retries: int,
         ref_args: RefArgs | None = None,
         leaves: bool = True,
     ) -> int:
         if self._connection.closed:
             self._connection.check_usable()
-        session, lock, number, taken = self._session, self._lock, 0, 0
+        session, lock, number, reserved = self._session, self._lock, 0, 0
         resolver = session.resolver
         try:
             lock.acquire()
             try:
                 route.check_room()
                 try:
-                    taken = session.tasks.take_numbers()
+                    reserved = session.tasks.take_numbers()
                     if returns == STREAMING:
-                        session.streams.start(taken)
+                        session.streams.start(reserved)
                     data: bytes | None = None
                     if isinstance(arguments, bytes):
                         data = arguments
                     elif not ref_args or resolver.resolve_now(arguments, ref_args, route.actor):
                         data = arguments.pack()
                     session.actors.call(
-                        route, ActorCall(taken, method, returns, data, keep, retries)
+                        route, ActorCall(reserved, method, returns, data, keepalive, retries)
                     )
                     if data is None and ref_args and not isinstance(arguments, bytes):
-                        resolver.add_actor_call(route, taken, method, arguments, ref_args)
+                        resolver.add_actor_call(route, reserved, method, arguments, ref_args)
                 except BaseException:
-                    session.actors.disown(route, taken)
+                    session.actors.disown(route, reserved)
                     lock.mend()
                     raise
-                number = taken
+                number = reserved
             finally:
                 lock.release()
-            # Most calls of a stream join others, for which it is known when they leave.
+            # Most calls join an open batch, whose flush is already scheduled.
             if leaves and not (
                 2 < len(route.outgoing) < route.together and self._client.timers.armed
             ):

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _dumps = pickle.dumps
 _new = tuple.__new__
 _ARRAY_ENTRIES_MAX = 4
-"""More arrays are pickled together, which makes one object of them and not one of each."""
+"""More arrays than this are pickled together, so that they need only one object."""
 
 
 class Arguments:
@@ -40,7 +40,7 @@ class Arguments:
 
     def __init__(self) -> None:
         self.encoded: blob.Encoded
-        """The arguments that have no entry. Its buffers may be the caller's own memory."""
+        """The arguments that have no entry of their own. The buffers may be the caller's memory."""
         self.arrays: dict[Position, blob.Encoded] = {}
         self.ref_args: RefArgs = {}
         """The references that the dependency resolver must turn into entries."""
@@ -49,7 +49,7 @@ class Arguments:
 
     @staticmethod
     def of(encoded: blob.Encoded) -> Arguments:
-        """Return arguments that have no entries."""
+        """Wrap an encoded value as arguments without entries."""
         arguments = Arguments()
         arguments.encoded = encoded
         return arguments
@@ -63,7 +63,7 @@ class Arguments:
     def place(
         self, client: Client, slab: Slab | None = None, *, is_task: bool = False, name: str = ""
     ) -> ArgumentRecord:
-        """Write the values where their size puts them, and return the record."""
+        """Put each part inline, in the slab or in its own object, and return the record."""
         encoded, session = self.encoded, client.session
         nested: dict[bytes, bytes | None] = {}
         if encoded.refs:
@@ -114,12 +114,12 @@ def encode_arguments(
     """
     arguments = Arguments()
     ref_args = arguments.ref_args
-    found_arrays: dict[Position, Any] = {}
+    array_args: dict[Position, Any] = {}
     needs_pickler, array_bytes = False, 0
     positional: Any = list(args)
-    named: Any = kwargs and {**kwargs}
-    given: Any = (*enumerate(args), *kwargs.items()) if kwargs else enumerate(args)
-    for position, value in given:
+    keywords: Any = kwargs and {**kwargs}
+    items: Any = (*enumerate(args), *kwargs.items()) if kwargs else enumerate(args)
+    for position, value in items:
         kind = type(value)
         if kind in PLAIN:
             continue
@@ -128,9 +128,9 @@ def encode_arguments(
                 value.check_session(client)
             ref_args.setdefault(value.key, []).append(position)
             arguments.keep.append(value)
-            (positional if type(position) is int else named)[position] = None
+            (positional if type(position) is int else keywords)[position] = None
         elif kind is arrays.array_type or (arrays.learn() and kind is arrays.array_type):
-            found_arrays[position] = value
+            array_args[position] = value
             array_bytes += value.nbytes
         elif isinstance(value, Arguments):
             return value
@@ -138,24 +138,27 @@ def encode_arguments(
             needs_pickler = True
     # Arrays stay in the pickle if they are small, or if another argument might contain one.
     if array_bytes >= INBAND_BUFFER_BYTES_MAX and not (needs_pickler or pickle_arrays):
-        arguments.arrays = _encode_arrays(found_arrays)
+        arguments.arrays = _encode_arrays(array_args)
         for position in arguments.arrays:
-            (positional if type(position) is int else named)[position] = None
-    needs_pickler = needs_pickler or len(found_arrays) > len(arguments.arrays)
-    call = [tuple(positional), named] if kwargs else tuple(positional)
+            (positional if type(position) is int else keywords)[position] = None
+    needs_pickler = needs_pickler or len(array_args) > len(arguments.arrays)
+    call = [tuple(positional), keywords] if kwargs else tuple(positional)
     arguments.encoded = _pickle(call) if needs_pickler else blob.pickled(call)
     return arguments
 
 
-def _encode_arrays(found: dict[Position, Any]) -> dict[Position, blob.Encoded]:
+def _encode_arrays(by_position: dict[Position, Any]) -> dict[Position, blob.Encoded]:
     """Encode all arrays, or none if they are many, if one repeats, or if one needs a pickle."""
-    if len(found) > 1 and not len(set(map(id, found.values()))) == len(found) <= _ARRAY_ENTRIES_MAX:
+    if (
+        len(by_position) > 1
+        and not len(set(map(id, by_position.values()))) == len(by_position) <= _ARRAY_ENTRIES_MAX
+    ):
         return {}
     encoded: dict[Position, blob.Encoded] = {}
-    for position, array in found.items():
-        if (each := blob.encode_array(array)) is None:
+    for position, array in by_position.items():
+        if (encoded_array := blob.encode_array(array)) is None:
             return {}
-        encoded[position] = each
+        encoded[position] = encoded_array
     return encoded
 
 

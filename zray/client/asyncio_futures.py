@@ -1,6 +1,6 @@
-"""Futures of asyncio that get the value or the error of a ref: what `await ref` waits for.
+"""The asyncio futures behind `await ref`.
 
-The reading thread wakes the loop once for all outcomes that have arrived since the last wake.
+The reader thread wakes the loop once for all outcomes that have arrived since the last wakeup.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def awaited(ref: Ref, loop: asyncio.AbstractEventLoop | None = None) -> asyncio.Future[Any]:
-    """Return a future of a loop, the running one by default, that gets a ref's value or error."""
+    """Return a future for a ref's value, on the given loop or the running one."""
     if loop is None:
         loop = asyncio.get_running_loop()
     future: asyncio.Future[Any] = loop.create_future()
@@ -27,10 +27,10 @@ def awaited(ref: Ref, loop: asyncio.AbstractEventLoop | None = None) -> asyncio.
         client.waiter.goes_on()
         _settle(future, ref)
         return future
-    awaits = _awaits_in(loop)
-    waiting = _Waiting(ref, future, awaits)
-    if client.waiter.when_ready(ref.key, waiting, send_soon=awaits.send_soon):
-        waiting.settle()
+    loop_state = _awaits_in(loop)
+    waiter = _Waiting(ref, future, loop_state)
+    if client.waiter.when_ready(ref.key, waiter, send_soon=loop_state.send_soon):
+        waiter.settle()
     return future
 
 
@@ -46,7 +46,7 @@ class _Awaits:
         self._sends = False
 
     def send_soon(self, sender: Sender) -> None:
-        """Send what has gathered once all have run who are ready to: they may submit more."""
+        """Flush after the loop's ready callbacks have run, because they may submit more."""
         if not self._sends:
             self._sends = True
             self.loop.call_soon(self._send, sender)
@@ -55,9 +55,9 @@ class _Awaits:
         self._sends = False
         sender.flush_submissions()
 
-    def came(self, waiting: _Waiting) -> None:
-        """In whichever thread reads: what this one awaits is here."""
-        self._here.append(waiting)
+    def came(self, waiter: _Waiting) -> None:
+        """Queue a waiter whose outcome has arrived (any thread)."""
+        self._here.append(waiter)
         if not self._is_called or self.loop.is_closed():
             self._is_called = True
             self._call()
@@ -65,23 +65,23 @@ class _Awaits:
     def _call(self) -> None:
         try:
             if asyncio._get_running_loop() is self.loop:
-                self.loop.call_soon(self._settle)  # A call from elsewhere costs a system call.
+                self.loop.call_soon(self._settle)  # The thread-safe variant costs a system call.
             else:
                 self.loop.call_soon_threadsafe(self._settle)
-        except RuntimeError:  # The loop is closed: nobody waits any more.
+        except RuntimeError:  # The loop is closed.
             while self._here:
                 ref = self._here.popleft().ref
                 ref.client.getter.heard(ref.key)
 
     def _settle(self) -> None:
-        """In the loop: hand over what has come so far. What comes now waits for other work."""
-        self._is_called = False  # First: whoever comes from here on may not be among these.
-        here = self._here
+        """Resolve the queued waiters on the loop. Later arrivals wait for its next iteration."""
+        self._is_called = False  # Clear this first, so that a later arrival schedules a call.
+        ready = self._here
         try:
-            for _ in range(len(here)):
-                here.popleft().settle()
+            for _ in range(len(ready)):
+                ready.popleft().settle()
         finally:
-            if here:
+            if ready:
                 self._is_called = True
                 self._call()
 
@@ -91,53 +91,53 @@ def _no_awaits() -> _Awaits | None:
 
 
 _last: Callable[[], _Awaits | None] = _no_awaits
-"""Of the loop that awaited last. A weak reference: a loop that has ended is not kept."""
+"""The state of the loop that awaited last. The reference is weak, so that the loop can be freed."""
 
 
 def _awaits_in(loop: asyncio.AbstractEventLoop) -> _Awaits:
     global _last
-    awaits = _last()
-    if awaits is None or awaits.loop is not loop:
-        awaits = _Awaits(loop)
-        _last = weakref.ref(awaits)
-    return awaits
+    loop_state = _last()
+    if loop_state is None or loop_state.loop is not loop:
+        loop_state = _Awaits(loop)
+        _last = weakref.ref(loop_state)
+    return loop_state
 
 
 class _Waiting:
-    """An await, from the reading thread to its loop."""
+    """One pending await, which the reader thread passes to its loop."""
 
     __slots__ = ("awaits", "future", "ref")
 
-    def __init__(self, ref: Ref, future: asyncio.Future[Any], awaits: _Awaits) -> None:
+    def __init__(self, ref: Ref, future: asyncio.Future[Any], loop_state: _Awaits) -> None:
         self.ref = ref
         self.future = future
-        self.awaits = awaits
+        self.awaits = loop_state
 
     def __call__(self) -> None:
         self.awaits.came(self)
 
     @property
-    def is_over(self) -> bool:
-        """Whether it was given up."""
+    def is_cancelled(self) -> bool:
+        """Whether the future was cancelled."""
         return self.future.done()
 
     def settle(self) -> None:
-        """In the loop: hand over what is here."""
+        """Resolve the future (on the loop)."""
         self.ref.client.waiter.goes_on()
         if not self.future.done():
             _settle(self.future, self.ref)
         else:
             self.ref.client.getter.heard(
                 self.ref.key
-            )  # It was awaited with others, and one has failed.
+            )  # It was cancelled because another ref of the same gather() failed.
 
 
 def _settle(future: asyncio.Future[Any], ref: Ref) -> None:
     try:
         value = ref.client.getter.get_one(ref, None)
     except BaseException as error:
-        # A future refuses StopIteration, and a loop would take another's cancel or interrupt for
-        # its own: they come as the plain TaskError. Whoever gets the ref itself sees the type.
+        # A future rejects StopIteration, and the loop would mistake a remote cancellation or
+        # interrupt for its own. Raise those as plain TaskErrors; get() still raises their type.
         if isinstance(error, (StopIteration, asyncio.CancelledError, KeyboardInterrupt)):
             error = vars(error).get("task_error", error)
         future.set_exception(error)

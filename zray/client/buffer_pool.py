@@ -1,7 +1,11 @@
-"""Extents of the node's shared memory that this process may write to.
+"""A pool of the shared-memory extents that this process may write to.
 
-Extents of dropped objects are reused, because new memory is written at 1 GB/s and warm memory at
-13 GB/s. An extent that was taken but not named is given back if an exception ends the call.
+The extents of dropped objects are reused, because new memory is written at 1 GB/s and warm memory
+at 13 GB/s. Requesting an extent takes longer than writing 1 MB, so the pool prefetches spare
+extents from the node when it runs out of a size.
+
+An extent is *taken* until it is assigned to an object. It is freed if an exception ends the call
+before that.
 """
 
 from __future__ import annotations
@@ -27,13 +31,13 @@ if TYPE_CHECKING:
     from zray.client.sender import Sender
 
 _AHEAD_BYTES = 8 << 20
-"""Larger ones are not asked for ahead: the node has no spare ones of that size."""
+"""Larger extents are not prefetched, because the node keeps no spares of that size."""
 _CACHE_SHARE = 4
-"""At most a quarter of the store lies idle in one process's cache."""
+"""One process's idle extents take at most a quarter of the store."""
 
 
 class Extents:
-    """The extents of one process."""
+    """The idle and taken extents of one process."""
 
     def __init__(self, connection: Connection, sender: Sender, rpc: RpcClient) -> None:
         self._connection = connection
@@ -43,60 +47,60 @@ class Extents:
         self._cache: dict[int, list[int]] = {}
         self._cached_bytes = 0
         self._fresh: set[int] = set()
-        """Idle extents that have to be committed before they are written to."""
+        """The idle extents whose pages must be committed before the first write."""
         self._taken: dict[int | Request, int] = {}
-        """Extents that have no name yet, and questions for one, each with the thread that asked."""
+        """The thread that owns each taken extent and each pending allocation request."""
         self._ahead: dict[int, Request] = {}
-        """By size: questions for spare extents that nobody has needed yet."""
+        """The pending prefetches of spare extents, by size."""
 
     def take_idle(self, nbytes: int) -> tuple[int, int, bool] | None:
-        """Return what take() does, but None where none is idle: the node lends some ahead.
+        """Take an idle extent like take(), or start a prefetch and return None.
 
-        What else this thread has taken stays its own.
+        Unlike take(), this keeps the other extents that the thread has taken.
         """
-        wanted = _in_pages(nbytes)
-        if not self._cache.get(wanted):
+        size = _in_pages(nbytes)
+        if not self._cache.get(size):
             self.hear_ahead(waits=False)
         with self._connection.lock:
-            found = self._pop(wanted)
-            if found is None:
-                self._ask_ahead(wanted)
-        return found
+            extent = self._pop(size)
+            if extent is None:
+                self._ask_ahead(size)
+        return extent
 
     def take(self, nbytes: int) -> tuple[int, int, bool]:
-        """Return an extent to write to: (offset, its bytes, whether it has to be committed)."""
-        wanted = _in_pages(nbytes)
-        connection, me = self._connection, get_ident()
+        """Take an extent, and return its offset, its size and whether it must be committed."""
+        size = _in_pages(nbytes)
+        connection, thread = self._connection, get_ident()
         if self._taken:
             self.give_up()
-        if wanted in self._ahead and not self._cache.get(wanted):
-            self._fetch_ahead(wanted)
+        if size in self._ahead and not self._cache.get(size):
+            self._fetch_ahead(size)
         with connection.lock:
             if connection.session.references.garbage:
                 connection.session.references.collect()
-            found = self._pop(wanted)
-            if found is not None:
-                return found
-        question = Request()
-        asked = partial(self._taken.__setitem__, question, me)
-        answer = self._rpc.send(question, messages.ALLOCATE, wanted, then=asked)
-        offset, extent_bytes, fresh, spares = answer
+            extent = self._pop(size)
+            if extent is not None:
+                return extent
+        request = Request()
+        record_request = partial(self._taken.__setitem__, request, thread)
+        reply = self._rpc.send(request, messages.ALLOCATE, size, then=record_request)
+        offset, extent_bytes, fresh, spares = reply
         with connection.lock:
             cached = self._cache.setdefault(extent_bytes, [])
             at_once(
                 partial(cached.extend, spares),
-                partial(self._taken.__setitem__, offset, me),
-                partial(self._taken.pop, question, None),
+                partial(self._taken.__setitem__, offset, thread),
+                partial(self._taken.pop, request, None),
             )
             self._cached_bytes += extent_bytes * len(spares)
         return offset, extent_bytes, fresh
 
-    def _pop(self, wanted: int) -> tuple[int, int, bool] | None:
+    def _pop(self, size: int) -> tuple[int, int, bool] | None:
         """Take an idle extent. The caller holds the session's lock."""
-        offsets = self._cache.get(wanted)
+        offsets = self._cache.get(size)
         if not offsets:
             return None
-        self._cached_bytes -= wanted
+        self._cached_bytes -= size
         offset = offsets[-1]
         fresh = offset in self._fresh
         at_once(
@@ -105,28 +109,28 @@ class Extents:
             partial(self._fresh.discard, offset),
         )
         if not offsets:
-            self._ask_ahead(wanted)
-        return offset, wanted, fresh
+            self._ask_ahead(size)
+        return offset, size, fresh
 
     def _ask_ahead(self, extent_bytes: int) -> None:
         if extent_bytes <= _AHEAD_BYTES and extent_bytes not in self._ahead:
-            question = Request()
-            noted = partial(self._ahead.__setitem__, extent_bytes, question)
+            request = Request()
+            record_request = partial(self._ahead.__setitem__, extent_bytes, request)
             rpc = self._rpc
-            rpc.queue.prefetch(question, messages.SPARES, extent_bytes, then=noted)
+            rpc.queue.prefetch(request, messages.SPARES, extent_bytes, then=record_request)
 
     def _fetch_ahead(self, extent_bytes: int) -> None:
-        """Add what the node has lent ahead to the idle extents."""
-        question, rpc = self._ahead.get(extent_bytes), self._rpc
-        if question is None or rpc.queue.is_unsent(question):
-            return  # Whoever needs one now asks for it, and has the others along with it.
+        """Wait for the prefetch of this size, and add its extents to the pool."""
+        request, rpc = self._ahead.get(extent_bytes), self._rpc
+        if request is None or rpc.queue.is_unsent(request):
+            return  # The caller sends ALLOCATE, whose reply includes spares.
         try:
-            warm, fresh = rpc.await_reply(question)
+            warm, fresh = rpc.await_reply(request)
         except errors.ZrayError:
-            self._ahead.pop(extent_bytes, None)  # Told once: the next call asks anew.
+            self._ahead.pop(extent_bytes, None)  # Raise once; the next call asks again.
             raise
         with self._connection.lock:
-            if self._ahead.get(extent_bytes) is question:  # Of two threads one has them.
+            if self._ahead.get(extent_bytes) is request:  # Another thread may have been first.
                 at_once(
                     partial(self._fresh.update, fresh),
                     partial(self._cache.setdefault(extent_bytes, []).extend, (*fresh, *warm)),
@@ -135,25 +139,27 @@ class Extents:
                 self._cached_bytes += extent_bytes * (len(warm) + len(fresh))
 
     def named(self, offset: int) -> Callable[[], object]:
-        """Return a function of C for the step that names an object in a taken extent."""
+        """Return the atomic step (a C function) that marks a taken extent as assigned."""
         return partial(self._taken.pop, offset, None)
 
     def give_up(self) -> None:
-        """Give back the extents that this thread will not name: an exception has come between."""
-        me = get_ident()
-        left = [taken for taken, thread in list(self._taken.items()) if thread == me]
-        if not left or is_within_another_call(sys._getframe(1)):
-            return  # A finalizer's, in the midst of a call that goes on.
+        """Free the extents that this thread has taken and not assigned, after an exception."""
+        this_thread = get_ident()
+        unassigned = [taken for taken, thread in list(self._taken.items()) if thread == this_thread]
+        if not unassigned or is_within_another_call(sys._getframe(1)):
+            return  # A finalizer must not free the extents of the call that it interrupted.
         offsets: list[int] = []
-        for taken in left:
+        for taken in unassigned:
             if isinstance(taken, int):
                 offsets.append(taken)
             elif taken.reply is not None:
                 with contextlib.suppress(errors.ObjectStoreFullError):
                     offset, _extent_bytes, _fresh, spares = taken.value()
                     offsets += [offset, *spares]
-        known = [taken for taken in left if isinstance(taken, int) or taken.reply is not None]
-        forget = [partial(self._taken.pop, taken, None) for taken in known]
+        resolved = [
+            taken for taken in unassigned if isinstance(taken, int) or taken.reply is not None
+        ]
+        forget = [partial(self._taken.pop, taken, None) for taken in resolved]
         if not offsets:
             at_once(*forget)
             return
@@ -162,12 +168,10 @@ class Extents:
         self._sender.flush()
 
     def keep(self, offset: int, extent_bytes: int, forget: Callable[[], object]) -> None:
-        """Keep the extent of a private object that is gone. The caller holds the session's lock.
+        """Pool the extent of a dropped private object, or free it if the pool is full.
 
-        Args:
-            offset: where it begins.
-            extent_bytes: its length.
-            forget: a function of C for the step that does it.
+        `forget` is a C function that runs atomically with that. The caller holds the session's
+        lock.
         """
         if (
             offset >= ON_DISK
@@ -179,14 +183,14 @@ class Extents:
         self._cached_bytes += extent_bytes
 
     def hear_ahead(self, *, waits: bool = True) -> None:
-        """Learn what the node has lent ahead, so that give_back() has it. Takes no long time."""
+        """Add the prefetched extents to the pool, so that free_idle() includes them."""
         self._rpc.read_replies(self._ahead.values(), waits=waits)
-        for extent_bytes, question in list(self._ahead.items()):
-            if question.reply is not None:
+        for extent_bytes, request in list(self._ahead.items()):
+            if request.reply is not None:
                 self._fetch_ahead(extent_bytes)
 
     def give_back(self) -> None:
-        """Memory is short at the node: free what is idle. The caller holds the session's lock."""
+        """Free all idle extents under memory pressure. The caller holds the session's lock."""
         offsets = [offset for group in self._cache.values() for offset in group]
         self._cache.clear()
         self._fresh.clear()

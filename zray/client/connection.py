@@ -223,7 +223,7 @@ class Connection:
         if self.read_lock.locked():
             self.wake_reader()
         with self.lock:
-            callbacks = [each for group in self.session.callbacks.values() for each in group]
+            callbacks = [waiter for group in self.session.callbacks.values() for waiter in group]
             self.session.callbacks.clear()
             self.session.results.clear()  # The refs of an ended session must not return values.
         for callback in callbacks:
@@ -250,8 +250,8 @@ class Connection:
         self.rpc_stream.close()
 
 
-def _error_outcome(what: str, reason: str) -> bytes:
-    error_type = errors.ActorDiedError if what == "actor" else errors.WorkerCrashedError
+def _error_outcome(kind: str, reason: str) -> bytes:
+    error_type = errors.ActorDiedError if kind == "actor" else errors.WorkerCrashedError
     return outcome.error(encode_exception(error_type(reason), where="node"))
 
 

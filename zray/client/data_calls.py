@@ -1,8 +1,7 @@
-"""Arguments of a call that are data and nothing else, for who unpickles none.
+"""Encodes call arguments as plain data, which the receiver decodes without unpickling.
 
-What    data_arguments() encodes what a gateway sends, and what an actor gets that takes data only.
-Never   pickles: what is no data is refused here, where the program reads why.
-Spec    docs/explanation/threat-model.md, "Roles".
+Gateways send such calls, and data-only actors accept nothing else. An unsuitable argument is
+rejected here, so that the caller gets a clear error (docs/explanation/threat-model.md, "Roles").
 """
 
 from __future__ import annotations
@@ -17,28 +16,23 @@ from zray.serialization.safe_codec import encode_data
 
 
 def data_arguments(method: str | bytes, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-    """Return the arguments of a call as data.
-
-    Args:
-        method: its name on the wire, which may have options of the call in it.
-        args: by position.
-        kwargs: by name.
+    """Encode the arguments of a call. `method` is its name or packed spec.
 
     Raises:
-        SerializationError: an argument is no data.
-        OptionError: the call has options that are code, or is larger than one of data may be.
+        SerializationError: an argument is not plain data.
+        OptionError: an option contains code, or the arguments are too large.
     """
     if isinstance(method, bytes) and "retry" in unpackb(method)[2]:
         raise errors.OptionError(
-            "retry_exceptions names classes, which are code, and only data can be sent here: set it"
-            " at the method",
+            "retry_exceptions names classes, which are code, and only data can be sent"
+            " here: set it in @zray.method instead",
             option="retry_exceptions",
         )
     for value in (*args, *kwargs.values()):
         if isinstance(value, ObjectRef):
             raise errors.SerializationError(
-                "only data can be sent here, and no ObjectRef: get() it and send the value, or let"
-                " an actor that takes it pass it on"
+                "only data can be sent here, and no ObjectRef: get() it and send the"
+                " value, or pass it through an actor that accepts refs"
             )
     data = encode_data([list(args), kwargs] if kwargs else args)
     check_size(data)
@@ -46,10 +40,10 @@ def data_arguments(method: str | bytes, args: tuple[Any, ...], kwargs: dict[str,
 
 
 def check_size(data: bytes) -> None:
-    """Raise OptionError where the arguments of a call of data only are too large."""
+    """Raise OptionError if the encoded arguments are too large."""
     if len(data) > GATEWAY_CALL_BYTES_MAX:
         raise errors.OptionError(
-            f"the arguments are {len(data)} bytes, and {GATEWAY_CALL_BYTES_MAX} are the most that a"
-            " call of data only may have: send them in parts",
+            f"the arguments are {len(data)} bytes, and a data-only call is limited to"
+            f" {GATEWAY_CALL_BYTES_MAX}: send them in parts",
             option="args",
         )

@@ -1,9 +1,9 @@
-"""What a process says of itself when its node asks: what runs, what waits for what, its stacks.
+"""Replies to the node's STATE_REQUEST with what this process is running and waiting for.
 
-What    install() has the thread that answers the node's lifeline answer STATE_WANTED. What a
-        thread waits for and what it runs is read from its frames, so that neither a call nor a
-        wait costs anything for it. A worker adds what it runs (actors/telemetry/stack_dump.py).
-Never   runs user code, or waits for a thread that does: a process whose user code hangs answers.
+The I/O thread builds the reply. It finds out what each thread waits for by inspecting the thread's
+frames, so calls and waits pay nothing for this feature. It neither runs user code nor waits for it,
+so a process replies even if its user code hangs. A worker adds its running tasks
+(actors/telemetry/stack_dump.py).
 """
 
 from __future__ import annotations
@@ -27,63 +27,56 @@ from zray.session.debug_state import Row
 from zray.session.wait_set import Watch
 
 ROWS_MAX = 1000
-"""Of each kind of thing that waits or runs here, so many are named; the rest are counted."""
+"""The maximum number of rows of each kind. The rest are only counted."""
 
 _ROWS_MIN = 20
 _FRAMES_MAX = 30
 _AWAIT_KEYS = ObjectWaiter.await_keys.__code__
 _WAIT_UNTIL = Receiver.wait_until.__code__
-"""The frames that a thread waits in."""
+"""The functions in which a thread waits. This module reads their local variables by name."""
 _PACKAGE = os.path.dirname(os.path.abspath(errors.__file__)) + os.sep
 _STARTERS = (_PACKAGE, "<frozen", os.path.abspath(threading.__file__))
 
 Details = Callable[[dict[int, FrameType], bool], dict[str, Any]]
-"""What a worker adds: given the frames of all threads and whether stacks are wanted."""
+"""Returns a worker's extra state, given all threads' frames and whether stacks are requested."""
 
 
 def install(runtime: Runtime, details: Details | None = None) -> None:
-    """Answer STATE_WANTED from here on.
+    """Register the handler of STATE_REQUEST."""
 
-    Args:
-        runtime: of this process.
-        details: what else there is to say.
-    """
-
-    def answer(question: int, about: Any) -> None:
-        runtime.lineage.send()  # Who asks may be after what they say.
+    def on_request(request_id: int, about: Any) -> None:
+        runtime.lineage.send()  # The query may need the latest lineage.
         try:
             state = bounded(state_of(runtime, about, details))
-        except Exception as error:  # The thread that hears of the node's end must go on.
+        except Exception as error:  # The I/O thread must survive.
             state = {"pid": os.getpid(), "error": f"{type(error).__name__}: {error}"}
-        runtime.sender.notify(messages.STATE, question, state)
+        runtime.sender.notify(messages.STATE, request_id, state)
 
-    runtime.connection.control_handlers[messages.STATE_WANTED] = answer
+    runtime.connection.control_handlers[messages.STATE_WANTED] = on_request
 
 
 def state_of(runtime: Runtime, about: bytes | None, details: Details | None) -> dict[str, Any]:
-    """Return what this process has to say.
+    """Return the state of this process.
 
     Args:
-        runtime: of this process.
-        about: None: what runs and waits. b"": stacks as well. An id of 16 bytes: what is known of
-            that as well.
-        details: of a worker.
+        about: None for only the running and waiting work, b"" to add stacks, or a 16-byte id to add
+            stacks and a description of that object.
     """
     threads = sys._current_frames()
     threads.pop(threading.get_ident(), None)
-    found: dict[str, Any] = {"pid": os.getpid()}
+    state: dict[str, Any] = {"pid": os.getpid()}
     if details is not None:
-        found.update(details(threads, about is not None))
+        state.update(details(threads, about is not None))
     with runtime.lock:
-        found["held"] = debug_state.held(runtime.session, ROWS_MAX)
-        found["unsent"] = debug_state.unsent(runtime.session, ROWS_MAX)
+        state["held"] = debug_state.held(runtime.session, ROWS_MAX)
+        state["unsent"] = debug_state.unsent(runtime.session, ROWS_MAX)
         if about:
-            found["about"] = debug_state.about(runtime.session, about)
+            state["about"] = debug_state.about(runtime.session, about)
     if about is not None:
-        found["threads"] = _threads(runtime, threads)
+        state["threads"] = _threads(runtime, threads)
         with runtime.lock:
-            found["awaited"] = debug_state.ids_of(runtime.session, runtime.session.callbacks)
-    return found
+            state["awaited"] = debug_state.ids_of(runtime.session, runtime.session.callbacks)
+    return state
 
 
 def _threads(runtime: Runtime, threads: dict[int, FrameType]) -> list[dict[str, Any]]:
@@ -98,7 +91,7 @@ def _threads(runtime: Runtime, threads: dict[int, FrameType]) -> list[dict[str, 
 
 
 def is_user_code(frame: FrameType | None) -> bool:
-    """Return whether a frame outside of zray and the standard library's threads is below this."""
+    """Return whether this frame or one of its callers is user code."""
     while frame is not None:
         if not _is_ours(frame.f_code):
             return True
@@ -107,7 +100,7 @@ def is_user_code(frame: FrameType | None) -> bool:
 
 
 def _is_ours(code: CodeType) -> bool:
-    """Return whether this is zray's code, or what starts a process or a thread."""
+    """Return whether this code belongs to zray or to the startup of a process or thread."""
     return code.co_filename.startswith(_STARTERS)
 
 
@@ -115,20 +108,20 @@ def _is_ours(code: CodeType) -> bool:
 
 
 def awaited(runtime: Runtime, frame: FrameType | None) -> list[bytes]:
-    """Return the ids of what a thread waits for in get, wait or a generator; [] where it runs."""
-    found: list[Any] = []
+    """Return the ids that a thread waits for in get(), wait() or a generator, if any."""
+    keys: list[Any] = []
     while frame is not None:
         if frame.f_code is _AWAIT_KEYS:
-            # The keys that have come are passed over: the wait itself knows the first one alone.
-            found = [key for key in frame.f_locals["keys"] if not runtime.waiter.is_ready(key)]
+            # Filter out the ready keys, because the wait itself tracks only the first missing one.
+            keys = [key for key in frame.f_locals["keys"] if not runtime.waiter.is_ready(key)]
             break
         if frame.f_code is _WAIT_UNTIL:
-            found = _keys_of(runtime, frame)
-            if len(found) != 1 or frame.f_locals["only"] is not None:
+            keys = _keys_of(runtime, frame)
+            if len(keys) != 1 or frame.f_locals["only"] is not None:
                 break
         frame = frame.f_back
     with runtime.lock:
-        return debug_state.ids_of(runtime.session, found)
+        return debug_state.ids_of(runtime.session, keys)
 
 
 def _keys_of(runtime: Runtime, frame: FrameType) -> list[Any]:
@@ -148,33 +141,32 @@ def _keys_of(runtime: Runtime, frame: FrameType) -> list[Any]:
 
 
 def stack_of(frame: FrameType | None) -> list[str]:
-    """Return the frames of a thread as lines of text, the innermost last.
+    """Return a thread's stack as lines of text, innermost last.
 
-    What zray called on the way to user code is left out, and what it does below it too, but for
-    the function that user code has called.
+    zray's frames around the user's are omitted, except for the function that the user code called.
     """
-    below: list[FrameType] = []
+    stack: list[FrameType] = []
     while frame is not None:
-        below.append(frame)
+        stack.append(frame)
         frame = frame.f_back
-    below.reverse()
-    ours = [_is_ours(each.f_code) for each in below]
-    if not all(ours):
-        first = ours.index(False)
-        last = len(ours) - 1 - ours[::-1].index(False)
-        below = below[first : last + 2]
-    return [_line(each) for each in below[-_FRAMES_MAX:]]
+    stack.reverse()
+    is_internal = [_is_ours(entry.f_code) for entry in stack]
+    if not all(is_internal):
+        first = is_internal.index(False)
+        last = len(is_internal) - 1 - is_internal[::-1].index(False)
+        stack = stack[first : last + 2]
+    return [_line(entry) for entry in stack[-_FRAMES_MAX:]]
 
 
 def _line(frame: FrameType) -> str:
     code = frame.f_code
     source = linecache.getline(code.co_filename, frame.f_lineno).strip()
-    where = f'File "{code.co_filename}", line {frame.f_lineno}, in {code.co_name}'
-    return f"{where}: {source}" if source else where
+    location = f'File "{code.co_filename}", line {frame.f_lineno}, in {code.co_name}'
+    return f"{location}: {source}" if source else location
 
 
 def bounded(state: dict[str, Any]) -> dict[str, Any]:
-    """Return as much as one message may have: the stacks go first, then detail, never counts."""
+    """Shrink the state to fit one message. Drop the stacks, then details, but keep the counts."""
     if _fits(state):
         return state
     state = {**state, "threads": []}

@@ -40,14 +40,14 @@ class DeferredCalls:
         self.calls: deque[tuple[list[int], Callable[[], Any]]] = deque()
         """A call stays in the queue until it has been submitted."""
         self._come: deque[tuple[int, ObjectRef[Any]]] = deque()
-        """Whose outcomes are here, to be passed on."""
+        """The placeholders whose real outcomes have arrived, each with the real reference."""
         self._numbers = iter(range(0))
         self._lock = threading.Lock()
-        """Held while a thread works at them."""
+        """Held by the thread that processes the queues."""
         self._renew()
 
     def _renew(self) -> None:
-        # Taken ahead, since the session may be in the middle of taking one: next() is one step.
+        # Reserve numbers in advance: a handler may interrupt take_numbers(), but next() is atomic.
         first = self._runtime.session.tasks.take_numbers(_NUMBERS)
         self._numbers = iter(range(first, first + _NUMBERS))
 
@@ -67,19 +67,20 @@ class DeferredCalls:
         """Queue a call, and return a placeholder for each reference that it returns."""
         if returns < 0:
             raise errors.ReentrantWaitError(
-                "a finalizer or handler that has come in the middle of zray's own work can't follow"
-                " a generator"
+                "a finalizer or signal handler that has interrupted zray cannot call a generator"
             )
         numbers = list(islice(self._numbers, returns))
         if len(numbers) < returns:
             raise errors.ReentrantWaitError(
-                f"finalizers and handlers have made more than {_NUMBERS} calls in the middle of one"
-                " step of zray's own work"
+                f"finalizers and signal handlers have made more than {_NUMBERS} calls while"
+                " interrupting one zray operation"
             )
         self.calls.append((numbers, call))
         self._runtime.connection.wakeup.set()
-        made: list[ObjectRef[Any]] = [ObjectRef(self._runtime, number) for number in numbers]
-        return made if returns > 1 else made[0] if made else None
+        placeholders: list[ObjectRef[Any]] = [
+            ObjectRef(self._runtime, number) for number in numbers
+        ]
+        return placeholders if returns > 1 else placeholders[0] if placeholders else None
 
     def begin(self) -> None:
         """Start submitting the queue. The background thread must not run user code itself."""
@@ -116,14 +117,14 @@ class DeferredCalls:
             while self.calls:
                 numbers, call = self.calls[0]
                 try:
-                    made = call()
-                    refs = made if isinstance(made, list) else [made]
+                    returned = call()
+                    refs = returned if isinstance(returned, list) else [returned]
                     for number, ref in zip(numbers, refs, strict=False):
                         self._follow(number, ref)
                 except Exception as error:
-                    found = outcome.error(encode_exception(error, where="a finalizer or handler"))
+                    failure = outcome.error(encode_exception(error, where="a finalizer or handler"))
                     for number in numbers:
-                        self._arrive(number, found, [])
+                        self._arrive(number, failure, [])
                 finally:
                     self.calls.popleft()
             while self._come:
@@ -133,37 +134,37 @@ class DeferredCalls:
         if self.calls or self._come:  # begin() may have found the lock taken.
             self._runtime.connection.wakeup.set()
 
-    def _follow(self, number: int, made: ObjectRef[Any]) -> None:
-        def come() -> None:
-            self._come.append((number, made))
+    def _follow(self, number: int, ref: ObjectRef[Any]) -> None:
+        def on_ready() -> None:
+            self._come.append((number, ref))
             self._runtime.connection.wakeup.set()
 
-        if self._runtime.waiter.when_ready(made.key, come):
-            self._come.append((number, made))
+        if self._runtime.waiter.when_ready(ref.key, on_ready):
+            self._come.append((number, ref))
 
-    def _pass_on(self, number: int, made: ObjectRef[Any]) -> None:
-        found = self._runtime.results[made.key]
-        if found[0] == outcome.ERROR:
-            self._arrive(number, found, [])
+    def _pass_on(self, number: int, ref: ObjectRef[Any]) -> None:
+        result = self._runtime.results[ref.key]
+        if result[0] == outcome.ERROR:
+            self._arrive(number, result, [])
             return
-        encoded = blob.encode(_Value(made))
+        encoded = blob.encode(_Value(ref))
         self._arrive(number, blob.to_bytes(encoded), [*encoded.refs])
 
-    def _arrive(self, number: int, found: bytes, held: list[Any]) -> None:
+    def _arrive(self, number: int, result: bytes, contained: list[Any]) -> None:
         runtime = self._runtime
         references = runtime.session.references
         with runtime.lock:
-            for ref in held:
+            for ref in contained:
                 references.share(ref.key)
-            if held:
-                references.contained[number] = held
-            references.arrived(number, found)
+            if contained:
+                references.contained[number] = contained
+            references.arrived(number, result)
             runtime.session.after_arrival()
         runtime.connection.followers.wake_all()
 
 
 class _Value:
-    """Unpickled, it is the value of a reference: small or large, it is not copied for it."""
+    """A wrapper that unpickles as the value of a reference, which avoids copying the value."""
 
     def __init__(self, ref: ObjectRef[Any]) -> None:
         self.ref = ref

@@ -1,8 +1,6 @@
-"""What workers print, at the driver.
+"""Prints the output of workers in the driver.
 
-What    Lines arrive on the lifeline and are written to this process's stdout or stderr with
-        the prefix ``(name pid)``.
-Never   waits: a driver whose terminal is stuck drops nothing but its own time.
+Lines arrive on the control channel and go to stdout or stderr with the prefix ``(name pid)``.
 """
 
 import sys
@@ -15,7 +13,7 @@ from zray.protocol.log_lines import MARK
 
 
 def driver_rules() -> dict[int, Callable[..., None]]:
-    """Return the lifeline rules of a driver."""
+    """Return a driver's handlers for the control channel."""
     return {messages.LOG: _print_lines}
 
 
@@ -32,10 +30,7 @@ def _print_lines(printed: list[list[Any]]) -> None:
 
 
 def write_lines(stream: TextIO | None, lines: list[str]) -> None:
-    """Write lines to what this program has for its stdout or stderr now, if it takes them.
-
-    Whoever calls has other things to do than to fail for a reader that has gone.
-    """
+    """Write lines to a stream, ignoring a stream that is missing, closed or broken."""
     if stream is None or not lines or getattr(stream, "closed", False):
         return
     text = "\n".join(lines) + "\n"
@@ -46,4 +41,4 @@ def write_lines(stream: TextIO | None, lines: list[str]) -> None:
             stream.write(text.encode(error.encoding, "backslashreplace").decode(error.encoding))
         stream.flush()
     except (OSError, ValueError):
-        return  # Its reader has gone, or it was closed in this moment: nobody is left to tell.
+        return  # The pipe is broken, or the stream has just been closed.

@@ -39,7 +39,7 @@ class FunctionTable:
         return function_id, refs
 
     def put(self, digest: bytes, data: bytes) -> None:
-        """Store pickled code or source text. It leaves with the next flush."""
+        """Store pickled code or source text. It is sent with the next flush."""
         if digest not in self._exported:
             with self._connection.lock:
                 mark_exported = (partial(self._exported.__setitem__, digest, True),)
@@ -47,7 +47,7 @@ class FunctionTable:
                 outbox.call(messages.PUT_FUNCTION, digest, data, then=mark_exported)
 
     def fetch(self, digest: bytes) -> bytes:
-        """Return what any process has stored under this hash."""
+        """Return the data that any process has stored under this hash."""
         data, job = self._rpc.request(messages.GET_FUNCTION, digest)
         if job is not None and self._hooks.on_job is not None:
             self._hooks.on_job(job)

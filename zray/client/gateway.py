@@ -51,7 +51,7 @@ class _DataOnlyActors(ActorClient):
         details: ActorSpec,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        keep: object,
+        keepalive: object,
     ) -> NoReturn:
         """Refuse to serve an object. Other actors already fail when their class is exported."""
         _refuse(f"{details['class']} would be an actor")
@@ -72,8 +72,8 @@ class GatewayRuntime(Runtime):
     actors_type = _DataOnlyActors
 
 
-def _refuse(what: str) -> NoReturn:
+def _refuse(operation: str) -> NoReturn:
     raise errors.SecurityError(
-        f"{what}, and this program has the key of a gateway: it may call the actors that the"
-        " cluster has (zray.get_actor), with data. Use the key of a client for more"
+        f"{operation}, and this program has the key of a gateway, which can only call"
+        " existing actors (zray.get_actor) with plain data. Use a client key instead"
     )

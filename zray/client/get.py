@@ -75,73 +75,74 @@ class Getter:
         """Wait for one ref and return its value, or raise its error."""
         key = ref.key
         try:
-            found = self._results.get(key)
-            if found is None and type(key) is int and key not in self._session.references.adopted:
+            result = self._results.get(key)
+            if result is None and type(key) is int and key not in self._session.references.adopted:
                 if self._hooks.check_wait is not None:
                     self._hooks.check_wait((key,), timeout_s)
                 # Only the outcome itself changes this condition, so C code can watch for it.
-                came = partial(self._results.__contains__, key)
+                has_arrived = partial(self._results.__contains__, key)
                 deadline = timeout_s and time.monotonic() + timeout_s
-                if not self._receiver.wait_until(came, timeout_s, first=key, only=key):
+                if not self._receiver.wait_until(has_arrived, timeout_s, first=key, only=key):
                     raise self._waiter.timed_out([key], timeout_s)
                 timeout_s = deadline and max(0.0, deadline - time.monotonic())
-                found, self._sender.is_synchronous = self._results.get(key), True
-            if found is None or found[0] == _ELSEWHERE:
+                result, self._sender.is_synchronous = self._results.get(key), True
+            if result is None or result[0] == _ELSEWHERE:
                 self._waiter.await_keys([key], timeout_s)
-                found = self._results[key]
-            if found[0] == _PICKLE and not writable:
+                result = self._results[key]
+            if result[0] == _PICKLE and not writable:
                 try:
-                    return _loads(found)
+                    return _loads(result)
                 except Exception:
-                    self._objects.value(key, found)  # This says what can't be rebuilt.
-                    raise  # Or it came from outside: a time limit of the program, say.
-            return self._objects.value(key, found, writable=writable)
+                    # Raises a descriptive error if unpickling fails.
+                    self._objects.value(key, result)
+                    raise  # Otherwise the error was an interrupt, such as a time limit.
+            return self._objects.value(key, result, writable=writable)
         except BaseException:
             self.after_interrupt()
             raise
 
     def heard(self, key: Key) -> None:
-        """Somebody has looked at an error that was read for a future."""
-        found = self._results.get(key)
-        if found is not None and found[0] == _ERROR:
+        """Mark an error as retrieved, so that it is not logged as unhandled."""
+        result = self._results.get(key)
+        if result is not None and result[0] == _ERROR:
             with self._lock:
-                self._session.references.unheard.asked(key, found)
+                self._session.references.unheard.asked(key, result)
 
     def heard_for(self, refs: Iterable[_Ref]) -> None:
-        """An error was raised that stands for those of these refs too, now and later."""
+        """Mark the present and future errors of these refs as retrieved, after one was raised."""
         with self._lock:
             keys = [ref.key for ref in refs]
             self._session.references.unheard.asked_together(keys, self._results)
 
     def not_heard(self, key: Key) -> bool:
-        """An error was read for a future that nobody has looked at yet; False: it is none."""
-        found = self._results.get(key)
-        if found is None or found[0] != _ERROR or not isinstance(key, int):
+        """Mark an error that only a future holds as unretrieved; return False for a value."""
+        result = self._results.get(key)
+        if result is None or result[0] != _ERROR or not isinstance(key, int):
             return False
         with self._lock:
-            self._session.references.unheard.not_asked(key, found)
+            self._session.references.unheard.not_asked(key, result)
         return True
 
     @whole
     def get_many(
         self, refs: Sequence[_Ref], timeout_s: float | None, *, writable: bool = False
     ) -> list[Any]:
-        """Wait for all and return their values in order, or raise the first error at once."""
+        """Wait for all refs and return their values in order, or raise the first error at once."""
         results = self._results
         keys = [ref.key for ref in refs]
         for key in keys:
-            found = results.get(key)
-            if found is None or found[0] == _ELSEWHERE:
+            result = results.get(key)
+            if result is None or result[0] == _ELSEWHERE:
                 if self._await_all(keys, timeout_s):
                     break
                 return self._get_spilled(keys, timeout_s, writable=writable)
         value = self._objects.value
         try:
             return [
-                _loads(found)
-                if (found := results[key])[0] == _PICKLE and not writable
-                else value(key, found, writable=writable)
-                if found[0] != _ERROR
+                _loads(result)
+                if (result := results[key])[0] == _PICKLE and not writable
+                else value(key, result, writable=writable)
+                if result[0] != _ERROR
                 else self._raise_first(keys)
                 for key in keys
             ]
@@ -153,65 +154,66 @@ class Getter:
             raise
 
     def _await_all(self, keys: list[Key], timeout_s: float | None) -> bool:
-        """Wait until all have an outcome, or raise the first error.
+        """Wait until all keys have an outcome, or raise the first error.
 
-        Returns False, at once, where some are elsewhere: they are read one by one.
+        Return False at once if some values are remote or spilled. The caller reads those one by
+        one.
         """
         results = self._results
-        with self._alarm(partial(frozenset, keys)) as alarm:
-            # What failed before the alarm was set is among what is here now.
+        with self._alarm(partial(frozenset, keys)) as error_waiter:
+            # This check covers the errors that arrived before the waiter was registered.
             kinds = set(map(_kind_of, filter(None, map(results.get, keys))))
             if _ERROR in kinds:
                 self._raise_first(keys)
             if _ELSEWHERE in kinds:
                 return False
-            self._waiter.await_keys(keys, timeout_s, alarm=alarm)
-            if alarm.rang():
+            self._waiter.await_keys(keys, timeout_s, alarm=error_waiter)
+            if error_waiter.rang():
                 self._raise_first(keys)
         return True
 
     def await_next(self, ref: R, others: list[R]) -> R:
         """Wait for a ref and return it; or return another one that has failed meanwhile."""
-        with self._alarm(lambda: {each.key for each in others}) as alarm:
+        with self._alarm(lambda: {other.key for other in others}) as error_waiter:
             while not self._waiter.is_ready(ref.key):
-                for each in others:
-                    found = self._results.get(each.key)
-                    if found is not None and found[0] == _ERROR:
-                        return each
-                self._waiter.await_keys([ref.key], None, alarm=alarm)
+                for other in others:
+                    result = self._results.get(other.key)
+                    if result is not None and result[0] == _ERROR:
+                        return other
+                self._waiter.await_keys([ref.key], None, alarm=error_waiter)
         return ref
 
     @contextmanager
     def _alarm(self, awaited: Callable[[], Container[Key]]) -> Generator[Alarm]:
-        """Have an alarm ring when one of these fails."""
-        alarm = Alarm(awaited)
-        alarms = self._session.references.unheard.alarms
+        """Register a waiter that is notified when one of the awaited keys fails."""
+        error_waiter = Alarm(awaited)
+        waiters = self._session.references.unheard.alarms
         with self._lock:
-            alarms.append(alarm)
+            waiters.append(error_waiter)
         try:
-            yield alarm
+            yield error_waiter
         finally:
             with self._lock:
-                alarms.remove(alarm)
+                waiters.remove(error_waiter)
 
     def _raise_first(self, keys: Sequence[Key]) -> Any:
-        """Raise the first error that is here; it stands for all that were asked for with it."""
+        """Raise the first available error, and mark the errors of all keys as retrieved."""
         results = self._results
         for key in keys:
-            found = results.get(key)
-            if found is not None and found[0] == _ERROR:
+            result = results.get(key)
+            if result is not None and result[0] == _ERROR:
                 with self._lock:
                     self._session.references.unheard.asked_together(keys, results)
-                errors_found = [self._objects.error(key, found)]
-                if isinstance(errors_found[0], errors.ObjectStoreFullError):
+                first_error = [self._objects.error(key, result)]
+                if isinstance(first_error[0], errors.ObjectStoreFullError):
                     self._await_refusals(keys)
-                raise errors_found.pop()  # A frame must not keep what will keep the frame.
-        raise errors.InternalError("a get was told of an error that is not here")
+                raise first_error.pop()  # A local would form a cycle with the traceback.
+        raise errors.InternalError("a get was notified of an error that it cannot find")
 
     def _await_refusals(self, keys: Sequence[Key]) -> None:
-        """There was no room for one value: others were asked for, and may be refused as well.
+        """Wait for the other fetches after one has failed because the store is full.
 
-        They are still there, and a refusal that came after this get would be the next one's.
+        They may fail too. Their objects still exist, so a late failure must not reach the next get.
         """
         results, located = self._results, self._session.references.located
         unanswered = [
@@ -225,42 +227,42 @@ class Getter:
 
         self._receiver.wait_until(ready, _REFUSALS_S)
         for key in keys:
-            found = results.get(key)
-            if found is not None and found[0] == _ERROR:
-                self._objects.error(key, found)  # It forgets a refusal.
+            result = results.get(key)
+            if result is not None and result[0] == _ERROR:
+                self._objects.error(key, result)  # This resets a store-full error.
 
     def _get_spilled(
         self, keys: list[Key], timeout_s: float | None, *, writable: bool
     ) -> list[Any]:
-        """Wait for all, and read each as it comes: what is not read yet may have to make room.
+        """Read each value as it arrives, because later fetches may spill the unread ones again.
 
-        A list that is larger than memory would else come back from disk twice.
+        A list that is larger than the store would otherwise be restored from disk twice.
         """
         session, results, value = self._session, self._results, self._objects.value
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         values: dict[Key, list[Any]] = {}
         pending = Counter(keys)  # Each occurrence of a ref gets an independent value.
-        watch = Watch()
+        wait_set = Watch()
         try:
             with self._lock:
-                session.follow(watch, keys)
+                session.follow(wait_set, keys)
             while pending:
-                left = None if deadline is None else max(0.0, deadline - time.monotonic())
-                if not self._receiver.wait_until(partial(watch.has, 1), left):
+                left_s = None if deadline is None else max(0.0, deadline - time.monotonic())
+                if not self._receiver.wait_until(partial(wait_set.has, 1), left_s):
                     raise self._waiter.timed_out(keys, timeout_s)
-                key = watch.arrived.popleft()
-                found = results[key]
-                if found[0] == _ELSEWHERE:
+                key = wait_set.arrived.popleft()
+                result = results[key]
+                if result[0] == _ELSEWHERE:
                     with self._lock:
-                        session.follow(watch, (key,))  # It had to make room before we came to it.
+                        session.follow(wait_set, (key,))  # It was spilled again before it was read.
                     continue
-                if found[0] == _ERROR:
-                    values.clear()  # The error's frames would keep them.
+                if result[0] == _ERROR:
+                    values.clear()  # The error's traceback would keep them alive.
                     self._raise_first(keys)
                 for _ in range(pending.pop(key, 0)):
-                    values.setdefault(key, []).append(value(key, found, writable=writable))
+                    values.setdefault(key, []).append(value(key, result, writable=writable))
         finally:
-            watch.closed = True
+            wait_set.closed = True
         return [values[key].pop() for key in keys]
 
     @whole
@@ -273,60 +275,60 @@ class Getter:
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         items = _Items(batches)
         values: list[Any] = []
-        with self._alarm(lambda: items) as alarm:
+        with self._alarm(lambda: items) as error_waiter:
             self._raise_first_item(batches, items)
             for batch in batches:
                 if batch.done.find(0) >= 0:
-                    left = None if deadline is None else max(0.0, deadline - time.monotonic())
-                    ready = partial(_is_over, batch.done, alarm)
-                    if not self._receiver.wait_until(ready, left, first=batch.first):
+                    left_s = None if deadline is None else max(0.0, deadline - time.monotonic())
+                    ready = partial(_is_over, batch.done, error_waiter)
+                    if not self._receiver.wait_until(ready, left_s, first=batch.first):
                         missing = sum(b.done.count(0) for b in batches)
                         count = sum(b.count for b in batches)
                         raise errors.GetTimeoutError(
                             f"{missing} of {count} map results are not there after {timeout_s} s",
                             timeout_s=timeout_s or 0.0,
                         )
-                    if alarm.rang():
+                    if error_waiter.rang():
                         self._raise_first_item(batches, items)
                 self._extend(values, batch, writable)
         return values
 
     @contextmanager
     def map_watched(self, batches: list[TaskBatch]) -> Generator[Callable[[], bool]]:
-        """Return what tells whether get_map() has something to return or to raise."""
+        """Yield a function that returns whether get_map() would finish without blocking."""
         items = _Items(batches)
 
-        def is_over() -> bool:
+        def is_finished() -> bool:
             is_complete = all(batch.done.find(0) < 0 for batch in batches)
             return (
                 is_complete
-                or alarm.rang()
+                or error_waiter.rang()
                 or self._connection.closed
                 or self._connection.node_died is not None
             )
 
-        with self._alarm(lambda: items) as alarm:
+        with self._alarm(lambda: items) as error_waiter:
             self._raise_first_item(batches, items)
-            yield is_over
+            yield is_finished
 
     @whole
     def watch_item(self, batch: TaskBatch, item: int) -> int:
-        """Make item ``item`` of a map an object of its own; returns its number."""
+        """Give one item of a map its own object, and return its number."""
         if self._connection.closed:
             self._connection.check_usable()
         with self._lock:
             return self._session.tasks.watch_item(batch, item)
 
     def _raise_first_item(self, batches: list[TaskBatch], items: _Items) -> None:
-        """Raise the first error of a map that is here; it stands for all of the map."""
+        """Raise the first available error of a map, and mark all its errors as retrieved."""
         for batch in batches:
             for item in _apart(batch) if batch.done.find(1) >= 0 else ():
                 number = batch.first + item
-                found = self._results.get(number)
-                if found is not None and found[0] == _ERROR:
+                result = self._results.get(number)
+                if result is not None and result[0] == _ERROR:
                     with self._lock:
                         self._session.references.unheard.asked_in_group(items)
-                    raise self._objects.error(number, found)
+                    raise self._objects.error(number, result)
 
     def _extend(self, values: list[Any], batch: TaskBatch, writable: bool) -> None:
         assert batch.values is not None
@@ -352,12 +354,12 @@ class _Items:
     def __contains__(self, key: object) -> bool:
         if not isinstance(key, int):
             return False
-        at = bisect_right(self._firsts, key) - 1
-        return at >= 0 and key < self._firsts[at] + self._counts[at]
+        index = bisect_right(self._firsts, key) - 1
+        return index >= 0 and key < self._firsts[index] + self._counts[index]
 
 
 def _apart(batch: TaskBatch) -> Iterator[int]:
-    """Yield the items of a map that did not come in a list with others: errors, large values."""
+    """Yield the items of a batch that have their own outcomes: errors and large values."""
     covered = bytearray(batch.count)
     for low, count, _data in batch.values or ():
         covered[low : low + count] = b"\1" * count
@@ -366,5 +368,5 @@ def _apart(batch: TaskBatch) -> Iterator[int]:
         yield item
 
 
-def _is_over(done: bytearray, alarm: Alarm) -> bool:
-    return done.find(0) < 0 or alarm.rang()
+def _is_over(done: bytearray, error_waiter: Alarm) -> bool:
+    return done.find(0) < 0 or error_waiter.rang()

@@ -54,8 +54,8 @@ class ReaderLoop:
         sends_soon: returns whether the caller runs on the loop, which then flushes at the end of
             its iteration.
         released: another thread has stopped reading, and may have left messages (any thread).
-        before_endless: a thread is about to wait without a timeout; raises if that would block the
-            loop.
+        before_untimed_wait: a thread is about to wait without a timeout; raises if that would
+            block the loop.
         before_close: the session is about to end.
     """
 

@@ -1,8 +1,8 @@
-"""Threads that wait while another thread of their process reads the inbox.
+"""The followers: threads that wait while another thread reads the transport.
 
-Each thread waits on a lock of its own, so that a message wakes only the threads that it concerns,
-and the reader hands its role to one successor. With one condition variable for all, 64 threads
-that called one actor paid seven times as much for a call as four did.
+Each thread waits on its own lock, so a message wakes only the threads that it concerns, and the
+reader hands its role to a single thread. With one shared condition variable, 64 threads that called
+one actor paid seven times as much per call as four threads did.
 """
 
 from __future__ import annotations
@@ -15,33 +15,31 @@ from zray.session.reference_counter import Key
 
 
 class Turns:
-    """The waiting threads, and what each waits for."""
+    """The waiting threads, each with the key that it waits for."""
 
     def __init__(self) -> None:
         self.waiting: dict[int, tuple[threading.Lock, Key | None]] = {}
         """In order of arrival. Each operation on the dict is atomic under the GIL."""
         self._numbers = itertools.count()
 
-    def wait(self, key: Key | None, timeout_s: float, over: Callable[[], bool]) -> None:
-        """Wait to be woken, unless `over` is true after the thread has registered.
+    def wait(self, key: Key | None, timeout_s: float, is_done: Callable[[], bool]) -> None:
+        """Register the calling thread, and sleep unless `is_done` is true by then.
 
         Args:
             key: the only outcome that matters, or None if any message may.
-            timeout_s: the longest wait.
-            over: returns whether there is nothing to wait for.
         """
         gate = threading.Lock()
         gate.acquire()
         number = next(self._numbers)
         self.waiting[number] = (gate, key)
         try:
-            if not over():
+            if not is_done():
                 gate.acquire(timeout=timeout_s)
         finally:
             self.waiting.pop(number, None)
 
     def news(self, results: Container[Key]) -> None:
-        """A message was handled: wake the threads that it may concern."""
+        """Wake the threads that a handled message may concern."""
         for number, (_gate, key) in list(self.waiting.items()):
             if key is None or key in results:
                 self._wake(number)

@@ -1,10 +1,9 @@
-"""What was made of what, where the node can't see it: notes for the lineage, on their way there.
+"""Reports the lineage that the node cannot observe.
 
-What    Which refs a call, an actor or a leased task takes, and what each run in a worker has
-        submitted. The notes leave together half a second after the first of them, and when somebody
-        asks. Tasks that the node queues bring it with their arguments (protocol/arguments.py).
-Never   keeps a ref, or lets a call wait: what does not fit is dropped and counted.
-Spec    docs/explanation/architecture.md, "The GCS and lineage".
+The node sees the arguments of the tasks that it queues (protocol/arguments.py), but not those of
+actor calls, actor creations or tasks on leased workers, nor which task submitted which. This module
+sends records of those in batches: half a second after the first record, or when the node is
+queried. It holds no references and never blocks a call. Excess records are dropped and counted.
 """
 
 from __future__ import annotations
@@ -33,11 +32,11 @@ if TYPE_CHECKING:
     from zray.session.reference_counter import Key
 
 _REFS_MAX = ORIGINS_NOTE_BYTES_MAX // 32
-"""Refs, or numbers of submitted tasks, that one note names."""
+"""The maximum number of refs or child tasks in one record."""
 
 
 class _Run:
-    """A run that has submitted something: its list of children grows while it goes on."""
+    """A running task that has submitted others. Its list of children grows while it runs."""
 
     __slots__ = ("children", "execution", "identity", "told")
 
@@ -48,7 +47,7 @@ class _Run:
         self.told = 0
 
     def news(self) -> Iterator[tuple[Any, ...]]:
-        """Yield notes of the children that were not told of."""
+        """Yield records for the children that have not been reported."""
         client, number = self.identity
         count = len(self.children)
         while self.told < count:
@@ -58,11 +57,11 @@ class _Run:
 
 
 class Origins:
-    """The notes of one process. Any thread adds some, and there is no lock: it takes one step.
+    """The unsent lineage records of one process. Appending is atomic, so it needs no lock.
 
-    A note is (number, what was called, refs) or (id of a run, numbers of what it has submitted, a
-    map by the negative of its batch). What was called is a function, by the number of its class,
-    an actor's class, by its name, or (actor, method).
+    A record is either (number, callee, refs) or (parent task id, child numbers). The callee is the
+    number of a task class, the name of an actor class, or (actor, method). A map appears among the
+    children as the negative number of its batch.
     """
 
     def __init__(self, sender: Sender, timers: Timers) -> None:
@@ -75,27 +74,27 @@ class Origins:
         self._sending = threading.Lock()
 
     def is_crowded(self) -> bool:
-        """Whether calls are too many at a time for notes: counts one that is left out."""
+        """Return whether too many call records are waiting. If so, count one as dropped."""
         if len(self._notes) < ORIGINS_CALLS_MAX:
             return False
         self._dropped += 1
         return True
 
-    def called(self, number: int, what: Any, refs: Sequence[Key]) -> None:
-        """Note that a call or an actor takes refs, by their keys."""
-        self._add((number, what, refs if len(refs) <= _REFS_MAX else refs[:_REFS_MAX]))
+    def called(self, number: int, callee: Any, refs: Sequence[Key]) -> None:
+        """Record that a call or an actor creation depends on these keys."""
+        self._add((number, callee, refs if len(refs) <= _REFS_MAX else refs[:_REFS_MAX]))
 
     def leased(self, batch: TaskBatch) -> None:
-        """Note the tasks of a batch that takes refs and goes past the node."""
+        """Record the dependencies of a batch that goes directly to a leased worker."""
         payload, class_number = batch.payload, batch.task_class.number
         if batch.count == 1 and len(payload) <= ORIGINS_NOTE_BYTES_MAX:
-            self._add((batch.first, class_number, payload))  # Whoever reads it looks for the refs.
+            self._add((batch.first, class_number, payload))  # The reader extracts the refs.
         elif batch.count == 1 or not self.is_crowded():
             for item, refs in references_in_batch(payload, is_map=False):
                 self.called(batch.first + item, class_number, refs)
 
     def submits(self, execution: Execution, children: list[int]) -> None:
-        """A run has submitted something: it adds to this list what it submits from now on."""
+        """Start tracking a parent task, which appends its further submissions to `children`."""
         if len(self._runs) < ORIGINS_CALLS_MAX:
             self._runs.append(_Run(execution, children))
         else:
@@ -103,39 +102,40 @@ class Origins:
         self._remind()
 
     def submitted(self, execution: Execution, number: int) -> None:
-        """Note what one item of a map has submitted: all items of a run share a list."""
+        """Record a child of one map item. The items of a range share one list of children."""
         self._add((execution.task_id, (number,)))
 
-    def _add(self, note: tuple[Any, ...]) -> None:
+    def _add(self, record: tuple[Any, ...]) -> None:
         if len(self._notes) < ORIGINS_UNSENT_MAX:
-            self._notes.append(note)
+            self._notes.append(record)
         else:
             self._dropped += 1
         self._remind()
 
     def _remind(self) -> None:
-        # Behind what was added: send() clears it before it looks.
+        # Call this after appending: send() clears the flag before it reads the records.
         if not self._reminded:
             self._reminded = True
             self._timers.report_in(EVENTS_LINGER_S)
 
     def send(self) -> None:
-        """Send what has gathered (any thread)."""
+        """Send the buffered records (any thread)."""
         if not (self._notes or self._runs or self._dropped):
             return
         with self._sending:
             self._reminded = False
             count = len(self._notes)
-            notes = self._notes[:count]
+            records = self._notes[:count]
             del self._notes[:count]
-            for run in self._runs[:]:
-                is_over = run.execution.children is not run.children  # Before we look what is new.
-                notes.extend(run.news())
-                if is_over:
-                    self._runs.remove(run)
+            for parent in self._runs[:]:
+                # Check this before reading the list.
+                is_finished = parent.execution.children is not parent.children
+                records.extend(parent.news())
+                if is_finished:
+                    self._runs.remove(parent)
             dropped, self._dropped = self._dropped, 0
-            for at in range(0, len(notes), ORIGINS_BATCH_MAX):
-                batch = notes[at : at + ORIGINS_BATCH_MAX]
+            for start in range(0, len(records), ORIGINS_BATCH_MAX):
+                batch = records[start : start + ORIGINS_BATCH_MAX]
                 self._sender.notify(messages.ORIGINS, packb(batch), dropped)
                 dropped = 0
             if dropped:

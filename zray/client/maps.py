@@ -45,9 +45,8 @@ class MapEncoder:
     """Encodes the items of one map.
 
     Args:
-        runtime: of the submitting process.
-        slab: takes mid-sized items.
-        spread: each item is a tuple of arguments, as for itertools.starmap().
+        slab: the slab for mid-sized items.
+        spread: whether each item is a tuple of arguments, as for itertools.starmap().
     """
 
     def __init__(self, runtime: Client, slab: Slab | None, *, spread: bool) -> None:
@@ -84,8 +83,8 @@ class MapEncoder:
             if len(immutable) >= _BULK_MIN:
                 self.add_sequence(immutable)
                 immutable.clear()
-            for each in (*immutable, item):
-                self._add_call(each, may_change=True)
+            for pending in (*immutable, item):
+                self._add_call(pending, may_change=True)
             immutable.clear()
         self.add_sequence(immutable)
 
@@ -96,7 +95,7 @@ class MapEncoder:
         encoded = arguments.encoded
         if encoded.nbytes > INLINE_BYTES_MAX:
             stored = [self._stored_copy(buffer, may_change) for buffer in encoded.buffers]
-            if any(each is not None for each in stored):
+            if any(ref is not None for ref in stored):
                 arguments.encoded = blob.with_stored_buffers(encoded, stored)
         record = arguments.place(runtime, self._slab, is_task=True)
         if self._room_bytes <= 0 or len(self.chunks[-1].calls) >= BATCH_TASKS_MAX:
@@ -130,7 +129,7 @@ def _are_immutable(items: Sequence[Any]) -> bool:
     kinds = set(map(type, items)) - PLAIN
     if tuple in kinds:
         kinds.remove(tuple)
-        if not _are_immutable([each for item in items if type(item) is tuple for each in item]):
+        if not _are_immutable([member for item in items if type(item) is tuple for member in item]):
             return False
     return kinds <= {complex, range, *arrays.reducers} - {arrays.array_type}
 
@@ -142,7 +141,7 @@ class MapResults:
         self._last: tuple[bytes, list[Any]] = (b"", [])
 
     def item(self, values: bytes, index: int) -> bytes:
-        """Return the outcome of one item. Callers mostly ask for the next one afterwards."""
+        """Return the outcome of one item. The list is cached, because callers read it in order."""
         if self._last[0] is not values:
             self._last = (values, blob.decode(values))
         return blob.pickled(self._last[1][index]).inband

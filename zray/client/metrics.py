@@ -1,8 +1,7 @@
-"""Users' own figures in one process, until its node is told of them.
+"""Buffers the user's metrics until they are sent to the node.
 
-What    Metrics adds up what counters and histograms were given since the last message, and has the
-        last value of each gauge. They leave half a second after the first change, and at the end.
-Never   lets who counts something wait for the node.
+Counters and histograms accumulate their changes, and gauges keep their last value. The changes are
+sent half a second after the first one and at shutdown, so an update never waits for the node.
 """
 
 from __future__ import annotations
@@ -23,39 +22,37 @@ Key = tuple[int, str, str, tuple[tuple[str, str], ...], tuple[float, ...]]
 
 
 class Metrics:
-    """The figures of one process. Any thread changes them."""
+    """The unsent metric changes of one process. Any thread may update them."""
 
     def __init__(self, sender: Sender, timers: Timers) -> None:
         self._sender = sender
         self._timers = timers
-        # The collector or a signal may come in the middle, and run code that counts something too.
+        # The lock is reentrant because a finalizer or signal handler may update a metric too.
         self._lock = threading.RLock()
         self._changed: dict[Key, list[float]] = {}
 
-    def count(self, name: str, text: str, tags: Mapping[str, str], value: float) -> None:
-        """Add to a counter."""
+    def count(self, name: str, description: str, tags: Mapping[str, str], value: float) -> None:
         with self._lock:
-            self._of((COUNTER, name, text, tuple(tags.items()), ()), 1)[0] += value
+            self._of((COUNTER, name, description, tuple(tags.items()), ()), 1)[0] += value
 
-    def set(self, name: str, text: str, tags: Mapping[str, str], value: float) -> None:
-        """Set a gauge."""
+    def set(self, name: str, description: str, tags: Mapping[str, str], value: float) -> None:
         with self._lock:
-            self._of((GAUGE, name, text, tuple(tags.items()), ()), 1)[0] = value
+            self._of((GAUGE, name, description, tuple(tags.items()), ()), 1)[0] = value
 
     def observe(
         self,
         name: str,
-        text: str,
+        description: str,
         tags: Mapping[str, str],
         value: float,
         *,
         boundaries: Sequence[float],
     ) -> None:
         """Add a value to a histogram."""
-        key = (HISTOGRAM, name, text, tuple(tags.items()), tuple(boundaries))
+        key = (HISTOGRAM, name, description, tuple(tags.items()), tuple(boundaries))
         with self._lock:
             values = self._of(key, len(boundaries) + 2)
-            # NaN is below no boundary.
+            # NaN belongs in the overflow bucket.
             values[len(boundaries) if math.isnan(value) else bisect_left(boundaries, value)] += 1
             values[-1] += value
 
@@ -65,7 +62,7 @@ class Metrics:
         return self._changed.setdefault(key, [0.0] * count)
 
     def send(self) -> None:
-        """Tell the node what has changed (any thread)."""
+        """Send the changes to the node (any thread)."""
         with self._lock:
             changed, self._changed = self._changed, {}
         rows = [
@@ -75,10 +72,10 @@ class Metrics:
             ]
             for (kind, name, text, tags, boundaries), values in changed.items()
         ]
-        for at in range(0, len(rows), METRIC_ROWS_MAX):
-            self._sender.notify(messages.METRICS, rows[at : at + METRIC_ROWS_MAX])
+        for start in range(0, len(rows), METRIC_ROWS_MAX):
+            self._sender.notify(messages.METRICS, rows[start : start + METRIC_ROWS_MAX])
 
 
 def _fitted(text: str) -> str:
-    """Return what a node takes of a text: a tag may have no end, or be a file's name."""
+    """Truncate text and make it valid UTF-8. A tag may be very long, or a raw file name."""
     return text[:METRIC_TEXT_MAX].encode(errors="replace").decode()

@@ -41,14 +41,13 @@ class ObjectWaiter:
         self.after_interrupt = connection.after_interrupt
 
     def is_ready(self, key: Key) -> bool:
-        """Return whether an outcome (value or error) is here."""
-        found = self._results.get(key)
-        return found is not None and found[0] != _ELSEWHERE
+        """Return whether the value or error is available locally."""
+        result = self._results.get(key)
+        return result is not None and result[0] != _ELSEWHERE
 
     def has_error(self, key: Key) -> bool:
-        """Return whether an error is here."""
-        found = self._results.get(key)
-        return found is not None and found[0] == _ERROR
+        result = self._results.get(key)
+        return result is not None and result[0] == _ERROR
 
     def await_keys(
         self,
@@ -58,7 +57,7 @@ class ObjectWaiter:
         *,
         alarm: Alarm | None = None,
     ) -> None:
-        """Wait until every key has an outcome, or the alarm has rung; raises GetTimeoutError."""
+        """Wait until all keys are ready or one fails `error_waiter`, or raise GetTimeoutError."""
         results = self._results
         if self._hooks.check_wait is not None:
             self._hooks.check_wait(keys, timeout_s)
@@ -69,10 +68,10 @@ class ObjectWaiter:
         def ready() -> bool:
             nonlocal position
             while position < count:
-                found = results.get(keys[position])
-                if found is None:
+                result = results.get(keys[position])
+                if result is None:
                     return alarm is not None and alarm.rang()
-                if found[0] == _ELSEWHERE:
+                if result[0] == _ELSEWHERE:
                     self.locate(keys[position : position + 1], purpose)
                     self._sender.flush()
                     return alarm is not None and alarm.rang()
@@ -93,21 +92,21 @@ class ObjectWaiter:
         )
 
     def locate(self, keys: Sequence[Key], purpose: int) -> None:
-        """Ask the node where the values of these lie, of those that it alone can know."""
+        """Ask the node to locate those of these objects that will not arrive by themselves."""
         results, references = self._results, self._session.references
         units, registered = references.units, references.registered
         if (not units or units.keys().isdisjoint(keys)) and (
             not registered or registered.isdisjoint(keys)
         ):
-            return  # It knows only of what it counts for us.
+            return  # The node tracks none of these objects for this process.
         adopted = references.adopted
         absent = [
             key
             for key in keys
             if (
-                found[0] == _ELSEWHERE
-                if (found := results.get(key))
-                else type(key) is not int or key in adopted  # Else it comes by itself.
+                result[0] == _ELSEWHERE
+                if (result := results.get(key))
+                else type(key) is not int or key in adopted  # A task's result is pushed.
             )
         ]
         if absent:
@@ -123,12 +122,10 @@ class ObjectWaiter:
         *,
         send_soon: Callable[[Sender], None] | None = None,
     ) -> bool:
-        """Call back (from any thread) once the outcome is here; True: it is, nothing is called.
+        """Return True if the object is ready. Otherwise, arrange one callback from any thread.
 
         Args:
-            key: of the ref.
-            callback: called once.
-            send_soon: has flush() called in a moment, by when more may have gathered.
+            send_soon: schedules a flush, so that more submissions can join it.
         """
         self._connection.check_usable()
         with self._lock:
@@ -136,8 +133,10 @@ class ObjectWaiter:
                 return True
             is_first = not self._session.callbacks
             waiting = self._session.callbacks.setdefault(key, [])
-            if len(waiting) % _WAITING_MANY == _WAITING_MANY - 1:  # Some may be given up by now.
-                waiting[:] = [each for each in waiting if not getattr(each, "is_over", False)]
+            if len(waiting) % _WAITING_MANY == _WAITING_MANY - 1:  # Prune cancelled waiters.
+                waiting[:] = [
+                    entry for entry in waiting if not getattr(entry, "is_cancelled", False)
+                ]
             waiting.append(callback)
             self._session.references.locate(key)
         self._awaits()
@@ -147,12 +146,12 @@ class ObjectWaiter:
                     self._sender.flush()
                 else:
                     send_soon(self._sender)
-            if is_first:  # Else somebody reads already, until nobody awaits anything.
+            if is_first:  # Otherwise a thread is already reading for the earlier waiters.
                 self._connection.wakeup.set()
         return False
 
     def call_back(self, key: Key, callback: Callable[[], None]) -> bool:
-        """Do as when_ready() does, for who reads the inbox and sends what gathers itself."""
+        """Do as when_ready() does, for a caller that reads and flushes by itself."""
         with self._lock:
             if self.is_ready(key):
                 return True
@@ -162,7 +161,7 @@ class ObjectWaiter:
 
     @whole
     def when_item(self, stream: Stream, completion: Key, callback: Callable[[], None]) -> None:
-        """Call back when a generator has an item or has ended."""
+        """Call back when a generator has an item or has finished."""
         self._connection.check_usable()
         with self._lock:
             callbacks = self._session.callbacks
@@ -179,13 +178,13 @@ class ObjectWaiter:
             self._connection.wakeup.set()
 
     def _awaits(self) -> None:
-        """What runs here awaits something, and may wait for it, in whichever way."""
+        """Notify the worker that user code has begun to await an object."""
         if self._hooks.on_awaited is not None:
             if self._hooks.before_wait is not None:
                 self._hooks.before_wait()
             self._hooks.on_awaited()
 
     def goes_on(self) -> None:
-        """Something awaited is here, and who awaits it runs on."""
+        """Notify the worker that user code resumes with an awaited object."""
         if self._hooks.on_resumed is not None:
             self._hooks.on_resumed()

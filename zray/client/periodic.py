@@ -24,10 +24,6 @@ class Periodic:
     """Flushes batches, returns idle leases and sends reports.
 
     Args:
-        connection: of this process.
-        timers: says what is due.
-        sender: flushes.
-        hooks: of the worker.
         on_run: called with the time at the start of each run.
         send_reports: called when Timers.report_at has passed.
     """

@@ -1,8 +1,8 @@
-"""Progress bars of many processes, at the driver.
+"""Shows the progress bars of all processes in the driver.
 
-What    A bar travels as a printed line with MARK before it. Bars keeps the last state of each, and
-        shows all that run in one line of a terminal; elsewhere a bar is a line when it has ended.
-Never   waits, or reads a clock: who prints a bar says how often.
+A worker prints the state of a bar as a line that starts with PROGRESS_PREFIX, and limits the rate
+of those lines itself. On a terminal, all running bars share one line. Otherwise a bar is printed
+only when it closes.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ _CLEAR = "\r\x1b[K"
 
 
 def packed(state: dict[str, Any]) -> str:
-    """Return the line that a process prints for a bar."""
+    """Encode a bar's state as the line that a worker prints."""
     return MARK + json.dumps(state)
 
 
 class Bars:
-    """The bars of one program."""
+    """The running progress bars of one job."""
 
     def __init__(self) -> None:
         self._running: dict[str, dict[str, Any]] = {}
         self._lock = threading.Lock()
 
     def received(self, line: str) -> None:
-        """Take a line that packed() has made. What can't be read is somebody's own text."""
+        """Handle a line from encode_state(). An invalid line is ordinary output, and is printed."""
         try:
             state = json.loads(line.removeprefix(MARK))
             self.changed(state)
@@ -38,7 +38,7 @@ class Bars:
             print(line, file=sys.stderr)
 
     def changed(self, state: dict[str, Any]) -> None:
-        """A bar has moved, or ended (``closed``)."""
+        """Redraw after a bar has advanced or closed."""
         text = _text(state)
         with self._lock:
             if state["closed"]:
@@ -56,16 +56,16 @@ class Bars:
 
 def _text(state: dict[str, Any]) -> str:
     total, count = state["total"], state["count"]
-    of = f"/{total} {100 * count // total} %" if total else ""
+    progress = f"/{total} {100 * count // total} %" if total else ""
     name = f"{state['name']}: " if state["name"] else ""
-    return f"{name}{count}{of} {state['unit']}"
+    return f"{name}{count}{progress} {state['unit']}"
 
 
 def _is_terminal(stream: TextIO | None) -> bool:
     try:
         return stream is not None and stream.isatty()
     except ValueError:
-        return False  # It was closed.
+        return False  # The stream is closed.
 
 
 def _write(stream: TextIO | None, text: str) -> None:
@@ -74,8 +74,7 @@ def _write(stream: TextIO | None, text: str) -> None:
             stream.write(text)
             stream.flush()
     except (OSError, ValueError):
-        return  # Its reader has gone: nobody is left to tell.
+        return  # The pipe is broken.
 
 
 bars = Bars()
-"""Of this process."""

@@ -108,8 +108,7 @@ class Receiver:
             raise
 
     def wait_for_work(self, ready: Callable[[], bool], timeout_s: float | None = None) -> bool:
-        """Do as wait_until() does in an idle worker, which neither flushes nor counts as
-        blocked."""
+        """Wait like wait_until() in an idle worker, which neither flushes nor counts as blocked."""
         return self._wait(ready, None if timeout_s is None else time.monotonic() + timeout_s)
 
     def _poll_or_block(
@@ -194,7 +193,7 @@ class Receiver:
                     break
             else:
                 is_ready = True
-            if self._transport.arrived:  # handle_next() flushes only after the last message.
+            if self._transport.arrived:  # _handle_next() flushes only after the last message.
                 self._flush_consequences()
             return is_ready
         except BaseException:

@@ -1,4 +1,4 @@
-"""Handles the node's requests to give back store memory and leased workers."""
+"""Handles the node's requests to release store memory and leased workers."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ class RequestQueue:
         self.in_flight: list[Request] = []
         """In the order of sending, which is the order of the replies."""
         self.prefetches: list[tuple[bytes, Request]] = []
-        """These leave with the next flush, so they do not wake the node an extra time."""
+        """These are sent with the next flush, so they do not wake the node an extra time."""
         self.refused_reentry = False
         """A signal handler's request was refused during the current one, and may be deferred."""
 

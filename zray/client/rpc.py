@@ -42,9 +42,7 @@ class RpcClient:
         """Do as request() does, for a caller that needs the reply even after an interrupt.
 
         Args:
-            request: a new one, which receives the reply.
-            kind: of the message.
-            fields: of the message.
+            request: a new Request, which receives the reply.
             then: a function written in C that runs atomically with the send.
         """
         connection, in_flight = self._connection, self.queue.in_flight

@@ -1,8 +1,6 @@
-"""What a task or an actor has around it, as variables of its process.
+"""Encodes the runtime_env of a task or actor as environment variables for its worker.
 
-What    variables_of() adds what its runtime_env says to what the process that submits it has;
-        for_everywhere() is for functions and classes that travel before they are called.
-Never   imports what sends files before there are any.
+runtime_env_upload.py is imported only if there are files to upload.
 """
 
 from __future__ import annotations
@@ -19,27 +17,26 @@ Options = TypeVar("Options", TaskOptions, ActorOptions)
 
 
 def variables_of(
-    runtime: Runtime, given: Mapping[str, Any] | None, *, gpus: float = 0, lasts: bool = False
+    runtime: Runtime, runtime_env: Mapping[str, Any] | None, *, gpus: float = 0, lasts: bool = False
 ) -> dict[str, str]:
-    """Return the variables of a process that is to run something of ours.
+    """Merge a runtime_env into the job's, and return the worker's environment variables.
 
     Args:
-        runtime: of this process.
-        given: the runtime_env of the task or actor, checked.
-        gpus: how many it holds.
-        lasts: whether it may begin when this process has gone.
+        runtime_env: the validated option of the task or actor.
+        outlives_job: whether the worker may start after this process has exited.
 
-    Raises RuntimeEnvSetupError where a folder or module can't be sent.
+    Raises:
+        RuntimeEnvSetupError: a directory or module cannot be uploaded.
     """
-    if not given:
+    if not runtime_env:
         variables = dict(runtime.job.env_vars)
-    elif given.keys() == {"env_vars"}:
-        variables = {**runtime.job.env_vars, **given["env_vars"]}
+    elif runtime_env.keys() == {"env_vars"}:
+        variables = {**runtime.job.env_vars, **runtime_env["env_vars"]}
     else:
         from zray.client.runtime_env_upload import send
 
-        variables = merged(runtime.job.env_vars, send(runtime, given))
-    # Once CUDA has looked, in a task without a GPU, its process sees none: workers are not shared.
+        variables = merged(runtime.job.env_vars, send(runtime, runtime_env))
+    # GPU and non-GPU tasks must not share workers: CUDA reads the visible devices only once.
     variables.pop(GPU_VARIABLE, None)
     if gpus:
         variables[GPU_VARIABLE] = "1"
@@ -51,10 +48,10 @@ def variables_of(
 
 
 def for_everywhere(runtime: Runtime | None, options: Options) -> Options:
-    """Return options that mean the same in other processes: their files are sent before them."""
-    given = options.runtime_env
-    if runtime is None or not given or given.keys() <= {"env_vars", "config"}:
+    """Upload the files that the options name, and return options that any process can use."""
+    runtime_env = options.runtime_env
+    if runtime is None or not runtime_env or runtime_env.keys() <= {"env_vars", "config"}:
         return options
     from zray.client.runtime_env_upload import send
 
-    return replace(options, runtime_env=send(runtime, given))
+    return replace(options, runtime_env=send(runtime, runtime_env))

@@ -1,10 +1,9 @@
-"""Folders, modules and requirements of a runtime_env, sent to where work runs.
+"""Uploads the directories, modules and requirements of a runtime_env.
 
-What    send() returns a runtime_env that means the same on every node: it sends folders and
-        modules, each once, and names them by their hash; read() returns the files by that name, in
-        any process of the job. They are objects of who sends them, and go with it. What a
-        detached actor needs outlives its driver: keep() puts that into the GCS, as code is.
-Never   fetches anything from outside, or sends what its owner ignores.
+upload() archives each path once and replaces it with a content-addressed name, from which read()
+fetches the archive in any process of the job. An archive is stored as objects of the uploading
+process, so it is freed when that process exits. A detached actor outlives its driver, so persist()
+copies its archives to the GCS's function table. Ignored files are never uploaded.
 """
 
 from __future__ import annotations
@@ -28,79 +27,86 @@ from zray.serialization import functions
 _HASH_BYTES = 16
 _OBJECT_BYTES = 16 << 20
 _PART_BYTES = 4 << 20
-"""Of files in the GCS: the node does other things between two of them."""
+"""The size of an archive's parts in the GCS. The node does other work between two parts."""
 _IN_GCS = "gcs-"
 
 
 def keep(runtime: Runtime, parts: Mapping[str, Any]) -> dict[str, Any]:
-    """Return parts of a runtime_env whose files are there when this process has gone."""
-    found = dict(parts)
-    if "working_dir" in found:
-        found["working_dir"] = _kept(runtime, found["working_dir"])
-    if "py_modules" in found:
-        found["py_modules"] = [_kept(runtime, each) for each in found["py_modules"]]
+    """Copy a runtime_env's archives to the GCS, and return the runtime_env with their new names."""
+    result = dict(parts)
+    if "working_dir" in result:
+        result["working_dir"] = _kept(runtime, result["working_dir"])
+    if "py_modules" in result:
+        result["py_modules"] = [_kept(runtime, entry) for entry in result["py_modules"]]
     for installer in INSTALLERS:
-        if local := found.get(installer, {}).get("local"):
+        if local := result.get(installer, {}).get("local"):
             records = {name: LocalFiles(*fields) for name, fields in local.items()}
-            kept = {
-                name: each._replace(archive=each.archive and _kept(runtime, each.archive))
-                for name, each in records.items()
+            persisted = {
+                name: entry._replace(archive=entry.archive and _kept(runtime, entry.archive))
+                for name, entry in records.items()
             }
-            found[installer] = {**found[installer], "local": kept}
-    return found
+            result[installer] = {**result[installer], "local": persisted}
+    return result
 
 
-def send(runtime: Runtime, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a runtime_env that means the same on every node.
+def send(runtime: Runtime, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
+    """Upload the files of a runtime_env, and return a runtime_env that is valid on every node.
 
-    Raises RuntimeEnvSetupError where a folder, a module or the requirements can't be read.
+    Raises:
+        RuntimeEnvSetupError: a directory, a module or the requirements cannot be read.
     """
-    found = dict(given)
-    excludes = tuple(found.pop("excludes", ()))
-    if "working_dir" in found:
-        found["working_dir"] = _send_files(runtime, found["working_dir"], excludes, is_module=False)
-    if "py_modules" in found:
-        modules = found["py_modules"]
-        found["py_modules"] = [
-            _send_files(runtime, each, excludes, is_module=True) for each in modules
+    result = dict(runtime_env)
+    excludes = tuple(result.pop("excludes", ()))
+    if "working_dir" in result:
+        result["working_dir"] = _send_files(
+            runtime, result["working_dir"], excludes, is_module=False
+        )
+    if "py_modules" in result:
+        modules = result["py_modules"]
+        result["py_modules"] = [
+            _send_files(runtime, module, excludes, is_module=True) for module in modules
         ]
     for installer in INSTALLERS:
-        if installer in found:
-            found[installer] = _send_requirements(runtime, found[installer], excludes)
-    if callable(found.get(HOOK)):
-        found[HOOK] = _send_hook(runtime, found[HOOK])
-    return found
+        if installer in result:
+            result[installer] = _send_requirements(runtime, result[installer], excludes)
+    if callable(result.get(HOOK)):
+        result[HOOK] = _send_hook(runtime, result[HOOK])
+    return result
 
 
 def _send_hook(runtime: Runtime, hook: Any) -> str:
-    """Put a function into the GCS; returns its hash, which is no name of a module's."""
+    """Export the setup hook to the GCS, and return its hash, which cannot be a module's name."""
     try:
-        identity, data, refs = functions.export(hook)
+        function_id, data, refs = functions.export(hook)
     except SerializationError as error:
         raise _refused(f"{HOOK} can't be sent to workers: {error}") from error
     if refs:
-        raise _refused(f"{HOOK} has refs in it, which may be gone when a worker begins: get() them")
-    runtime.functions.put(identity, data)
-    return identity.hex()
+        raise _refused(
+            f"{HOOK} has refs in it, which may be freed before a worker starts: get() them"
+        )
+    runtime.functions.put(function_id, data)
+    return function_id.hex()
 
 
 def _send_requirements(
-    runtime: Runtime, given: Mapping[str, Any], excludes: tuple[str, ...]
+    runtime: Runtime, spec: Mapping[str, Any], excludes: tuple[str, ...]
 ) -> dict[str, Any]:
     """Return the `pip` or `uv` part of a runtime_env with the files that it refers to."""
-    part = dict(given)
+    part = dict(spec)
     if "included" in part or "local" in part:
         return part  # An earlier call has rewritten it.
     requirements = Requirements(excludes)
-    packages = given["packages"]
+    packages = spec["packages"]
     is_file = isinstance(packages, str)
     part["packages"] = (requirements.of_file if is_file else requirements.of_lines)(packages)
-    if "options" in given:
-        part["options"] = requirements.of_arguments(given["options"])
+    if "options" in spec:
+        part["options"] = requirements.of_arguments(spec["options"])
     if requirements.included:
         part["included"] = requirements.included
     if requirements.local:
-        part["local"] = {name: _send_local(runtime, at) for name, at in requirements.local.items()}
+        part["local"] = {
+            name: _send_local(runtime, path) for name, path in requirements.local.items()
+        }
     return part
 
 
@@ -116,34 +122,36 @@ def _send_local(runtime: Runtime, local: LocalPath) -> LocalFiles:
 
 
 def _send_files(runtime: Runtime, path: str, excludes: tuple[str, ...], *, is_module: bool) -> str:
-    """Send a folder or module, unless it has not changed since; returns its name everywhere."""
+    """Upload a directory or module unless it is unchanged, and return its portable name."""
     if path.startswith(FILES):
         return path
-    whole = os.path.abspath(os.path.expanduser(path))
-    if not os.path.exists(whole):
-        raise _refused(f"{path!r} is not there: name a folder or file of this machine")
-    is_archive = whole.endswith((".zip", ".whl") if is_module else ".zip") and os.path.isfile(whole)
-    if not (is_module or is_archive or os.path.isdir(whole)):
-        raise _refused(f"working_dir {path!r} is neither a folder nor a zip file")
-    inside = os.path.basename(whole) if is_module and os.path.isdir(whole) else ""
-    contents = archives.contents_of(whole, excludes=excludes, inside=inside)
-    return _send_contents(runtime, whole, contents, is_archive=is_archive)
+    absolute = os.path.abspath(os.path.expanduser(path))
+    if not os.path.exists(absolute):
+        raise _refused(f"{path!r} does not exist: name a directory or file on this machine")
+    is_archive = absolute.endswith((".zip", ".whl") if is_module else ".zip") and os.path.isfile(
+        absolute
+    )
+    if not (is_module or is_archive or os.path.isdir(absolute)):
+        raise _refused(f"working_dir {path!r} is neither a directory nor a zip file")
+    prefix = os.path.basename(absolute) if is_module and os.path.isdir(absolute) else ""
+    contents = archives.contents_of(absolute, excludes=excludes, inside=prefix)
+    return _send_contents(runtime, absolute, contents, is_archive=is_archive)
 
 
 def _send_contents(
-    runtime: Runtime, whole: str, contents: list[archives.Content], *, is_archive: bool = False
+    runtime: Runtime, path: str, contents: list[archives.Content], *, is_archive: bool = False
 ) -> str:
-    """Send the files of a path once. With ``is_archive`` the path is a zip file, sent as it is."""
-    key = (whole, hash((is_archive, *contents)))
-    known = runtime.job.uploads.get(key)
-    if known is None:
-        with tempfile.TemporaryFile() if not is_archive else open(whole, "rb") as file:
+    """Upload the files of a path once. With ``is_archive``, the path is a ready-made zip file."""
+    key = (path, hash((is_archive, *contents)))
+    uploaded = runtime.job.uploads.get(key)
+    if uploaded is None:
+        with tempfile.TemporaryFile() if not is_archive else open(path, "rb") as file:
             if is_archive:
-                archives.check(file, whole)
+                archives.check(file, path)
             else:
                 _pack(contents, file)
-            known = runtime.job.uploads[key] = _put(runtime, file)
-    return known[0]
+            uploaded = runtime.job.uploads[key] = _put(runtime, file)
+    return uploaded[0]
 
 
 def _pack(contents: list[archives.Content], file: IO[bytes]) -> None:
@@ -155,9 +163,9 @@ def _pack(contents: list[archives.Content], file: IO[bytes]) -> None:
 
 
 def _put(runtime: Runtime, file: IO[bytes]) -> tuple[str, list[ObjectRef[Any]]]:
-    """Make objects of a file; returns its name everywhere, and what keeps them.
+    """Store a file as objects, and return its portable name and the references to them.
 
-    Each is small beside a store's memory: where that is short, some go to disk.
+    The objects are small compared with the store, so that some can spill under memory pressure.
     """
     import numpy
 
@@ -167,8 +175,8 @@ def _put(runtime: Runtime, file: IO[bytes]) -> tuple[str, list[ObjectRef[Any]]]:
         if files_at(name)[0] == digest:
             return name, refs
     parts = (
-        numpy.frombuffer(data, numpy.uint8, min(_OBJECT_BYTES, len(data) - at), at)
-        for at in range(0, len(data), _OBJECT_BYTES)
+        numpy.frombuffer(data, numpy.uint8, min(_OBJECT_BYTES, len(data) - start), start)
+        for start in range(0, len(data), _OBJECT_BYTES)
     )
     refs = [runtime.objects.put(part, partial(ObjectRef, runtime)) for part in parts]
     with runtime.lock:
@@ -178,37 +186,34 @@ def _put(runtime: Runtime, file: IO[bytes]) -> tuple[str, list[ObjectRef[Any]]]:
 
 
 def read(runtime: Runtime, name: str) -> Iterator[Any]:
-    """Yield an archive part by part, each as something that has a buffer.
-
-    Raises an error of the cluster where it is nowhere.
-    """
-    place = files_at(name)[1]
-    if not place.startswith(_IN_GCS):
-        for identity in place.split(","):
-            yield runtime.getter.get_one(restore(bytes.fromhex(identity)), None)
+    """Yield the parts of an archive as buffers. Raise a ClusterError if it is lost."""
+    location = files_at(name)[1]
+    if not location.startswith(_IN_GCS):
+        for object_id in location.split(","):
+            yield runtime.getter.get_one(restore(bytes.fromhex(object_id)), None)
         return
-    names = runtime.functions.fetch(bytes.fromhex(place.removeprefix(_IN_GCS)))
-    for at in range(0, len(names), _HASH_BYTES):
-        yield runtime.functions.fetch(names[at : at + _HASH_BYTES])
+    names = runtime.functions.fetch(bytes.fromhex(location.removeprefix(_IN_GCS)))
+    for start in range(0, len(names), _HASH_BYTES):
+        yield runtime.functions.fetch(names[start : start + _HASH_BYTES])
 
 
 def _kept(runtime: Runtime, name: str) -> str:
-    """Put files into the GCS, where they are not there; returns their name from then on."""
-    digest, place = files_at(name)
-    if place.startswith(_IN_GCS):
+    """Copy an archive to the GCS unless it is there, and return its new name."""
+    digest, location = files_at(name)
+    if location.startswith(_IN_GCS):
         return name
     names = b""
     for part in read(runtime, name):
         data = memoryview(part).cast("B")
-        for at in range(0, len(data), _PART_BYTES):
-            names += _put_code(runtime, bytes(data[at : at + _PART_BYTES]))
+        for start in range(0, len(data), _PART_BYTES):
+            names += _put_code(runtime, bytes(data[start : start + _PART_BYTES]))
     return files_name(digest, _IN_GCS + _put_code(runtime, names).hex())
 
 
 def _put_code(runtime: Runtime, data: bytes) -> bytes:
-    identity = hashlib.blake2b(data, digest_size=_HASH_BYTES).digest()
-    runtime.functions.put(identity, data)
-    return identity
+    digest = hashlib.blake2b(data, digest_size=_HASH_BYTES).digest()
+    runtime.functions.put(digest, data)
+    return digest
 
 
 def _refused(text: str) -> RuntimeEnvSetupError:

@@ -1,7 +1,7 @@
 """Writes the session's outbox to the sockets, and decides when to flush.
 
 RPCs to the node go before messages to other processes, so the node knows an object before any
-process is told of it. Each item leaves its queue in the same atomic step that sends it, so an
+process learns of it. Each item leaves its queue in the same atomic step that sends it, so an
 interrupt neither loses nor repeats it.
 """
 
@@ -188,7 +188,7 @@ class Sender:
             send_lock.release()
         timers.flush_began, timers.flush_ended = began, time.monotonic()
         timers.sent_full_batch = False
-        # A reader checks `served` when it leaves, so the I/O thread is woken only if none reads.
+        # A reader checks `needs_reader` when it leaves, so wake the I/O thread only if none reads.
         if (
             self._hooks.reader_loop is None
             and any(session.served)

@@ -27,7 +27,7 @@ _STORE_SHARE = 64
 
 
 def share_extent(client: Client, offset: int, extent_bytes: int, nbytes: int) -> ObjectRef[Any]:
-    """Make an extent an object that the node knows. The caller holds the session's lock."""
+    """Register an extent as a shared object. The caller holds the session's lock."""
     number = client.session.tasks.take_numbers()
     holder: ObjectRef[Any] = ObjectRef(client, number)
     client.objects.adopt(number, offset, extent_bytes, nbytes)
@@ -106,8 +106,8 @@ class Slab:
         with self._client.lock:
             self._last_check = (now, self._used)
             if used == self._used and self._holder is not None:
-                others = weakref.ref(self._holder)
+                weak_holder = weakref.ref(self._holder)
                 self._holder = None
-                self._holder = others()
+                self._holder = weak_holder()
             if self._holder is None:
                 self._close()

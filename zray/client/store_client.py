@@ -1,4 +1,4 @@
-"""Values of this process: inline bytes, or extents of the node's shared memory.
+"""Writes and reads the values of this process, inline or in the node's shared memory.
 
 put() keeps a small value as bytes and writes a larger one into an extent (buffer_pool.py). The
 value stays private to this process until its reference escapes or the node asks for it.
@@ -35,11 +35,11 @@ if TYPE_CHECKING:
 Ref = TypeVar("Ref")
 _STORED = outcome.STORED
 _stored_location = lru_cache(maxsize=1024)(outcome.stored_location)
-"""An object is read more than once, or its extent soon is another's of the same size."""
+"""Locations repeat, because objects are read again and extents are reused."""
 
 
 class Objects:
-    """The values that this process made or reads."""
+    """One process's access to the object store."""
 
     def __init__(
         self,
@@ -60,18 +60,18 @@ class Objects:
         self._segment_lock = threading.Lock()
         self.extents = Extents(connection, sender, rpc)
         self.own: dict[int, tuple[int, int]] = {}
-        """The extents of private objects, by their numbers: where each begins, and its bytes."""
+        """The offset and size of each private object's extent, by object number."""
         self.before_result: Callable[[ObjectId], None] | None = None
-        """In a worker: called with a result that the node is about to hear of."""
+        """A worker's callback for each result that is about to be registered with the node."""
         self.kept_views: dict[Key, KeptView] = {}
-        """Open for the next value_again(). Whoever pops one has it for itself."""
+        """Open views for the next value_cached(). A thread pops a view to use it exclusively."""
         references = connection.session.references
         references.free_private = self._free_private
         references.register_private = self._register_private
 
     @property
     def segment(self) -> Segment:
-        """The node's segment, mapped at first use: most workers never need it (nor numpy)."""
+        """The node's segment, mapped lazily because most workers need neither it nor numpy."""
         if self._segment is None:
             with self._segment_lock:
                 if self._segment is None:
@@ -81,16 +81,14 @@ class Objects:
                     )
         return self._segment
 
-    # -- making ------------------------------------------------------------------------------
+    # -- writing ---------------------------------------------------------------------------------
 
     @whole
-    def put(self, value: Any, refer: Callable[[int], Ref]) -> Ref:
-        """Keep a value as a new private object; returns what refers to it.
+    def put(self, value: Any, make_ref: Callable[[int], Ref]) -> Ref:
+        """Store a value as a new private object, and return a reference to it.
 
-        Args:
-            value: anything.
-            refer: makes the reference of a number. It is made before there is anything to keep:
-                whoever is cut off has one that is dropped.
+        `make_ref` creates the reference from the object's number. It runs before the value is
+        recorded, so that after an interrupt the dropped reference frees the value.
         """
         connection = self._connection
         session = connection.session
@@ -99,26 +97,26 @@ class Objects:
             with connection.lock:
                 for ref in encoded.refs:
                     session.references.share(ref.key)
-        found, extent = b"", (0, 0)
+        inline, extent = b"", (0, 0)
         if encoded.nbytes <= INLINE_BYTES_MAX:
-            found = blob.to_bytes(encoded)
+            inline = blob.to_bytes(encoded)
         else:
             extent = self.write(encoded)
         with connection.lock:
             number = session.tasks.take_numbers()
-            made = refer(number)
-            if found:
-                session.results[number] = found
+            new_ref = make_ref(number)
+            if inline:
+                session.results[number] = inline
             else:
                 self.adopt(number, *extent, encoded.nbytes)
             if encoded.refs:
                 session.references.contained[number] = list(encoded.refs)
             if session.references.garbage:
                 session.references.collect()
-        return made
+        return new_ref
 
     def adopt(self, number: int, offset: int, extent_bytes: int, nbytes: int) -> None:
-        """Name what write() wrote: a private object of this process from now on."""
+        """Make an extent from write() the value of a private object."""
         self._connection.session.results[number] = outcome.stored(offset, nbytes)
         at_once(
             partial(self.own.__setitem__, number, (offset, extent_bytes)),
@@ -126,9 +124,10 @@ class Objects:
         )
 
     def write(self, encoded: blob.Encoded) -> tuple[int, int]:
-        """Write a value into an extent of ours: (offset, bytes of the extent).
+        """Write a value into a new extent, and return the extent's offset and size.
 
-        Raises ObjectStoreFullError where neither spilling nor waiting made room.
+        Raises:
+            ObjectStoreFullError: neither spilling nor waiting has freed enough space.
         """
         offset, extent_bytes, fresh = self.extents.take(encoded.nbytes)
         try:
@@ -144,7 +143,7 @@ class Objects:
         return offset, extent_bytes
 
     def reserve(self, nbytes: int) -> tuple[int, int] | None:
-        """Return an extent in memory to write to, as (offset, bytes); None if the store is full."""
+        """Take an in-memory extent and return its offset and size, or None if the store is full."""
         offset, extent_bytes, fresh = self.extents.take(nbytes)
         try:
             if offset >= ON_DISK:
@@ -158,67 +157,71 @@ class Objects:
         return offset, extent_bytes
 
     def idle(self, nbytes: int) -> tuple[int, int] | None:
-        """Return an extent that lies idle here; None: there is none, or no memory for it."""
-        found = self.extents.take_idle(nbytes)
-        if found is None:
+        """Take an idle extent, or return None if there is none or it cannot be committed."""
+        extent = self.extents.take_idle(nbytes)
+        if extent is None:
             return None
-        offset, extent_bytes, fresh = found
+        offset, extent_bytes, fresh = extent
         if fresh:
             try:
                 self.segment.commit(offset, extent_bytes)
             except errors.ObjectStoreFullError:
                 with self._connection.lock:
-                    named = (self.extents.named(offset),)
-                    self._connection.session.outbox.call(messages.FREE, [offset], then=named)
+                    assign = (self.extents.named(offset),)
+                    self._connection.session.outbox.call(messages.FREE, [offset], then=assign)
                 return None
         return offset, extent_bytes
 
     def store(self, number: int) -> None:
-        """Move the value of a private object into an extent. The caller holds the session's lock.
+        """Move the inline value of a private object into an extent, if one is idle.
 
-        So it waits for nothing. Where no extent is idle the value stays, and the node is asked for
-        some. All are of one size, whatever the value's: those of the last one serve the next.
+        The caller holds the session's lock, so this must not block. If no extent is idle, the value
+        stays inline and a prefetch starts. All values use one extent size, so that extents are
+        reused.
         """
         results = self._connection.session.results
-        found = results[number]
-        if len(found) > INLINE_BYTES_MAX:
-            return  # An item of a map may be.
+        inline = results[number]
+        if len(inline) > INLINE_BYTES_MAX:
+            return  # An item of a map can be larger.
         try:
             segment = self.segment
             extent = self.idle(INLINE_BYTES_MAX)
         except errors.ObjectStoreFullError:
-            return  # This process can't map the store now. Messages do as well.
+            return  # The store cannot be mapped now, so the value stays inline.
         if extent is not None:
-            segment.writable(extent[0], len(found))[:] = found
+            segment.writable(extent[0], len(inline))[:] = inline
             at_once(
                 partial(self.own.__setitem__, number, extent),
-                partial(results.__setitem__, number, outcome.stored(extent[0], len(found))),
+                partial(results.__setitem__, number, outcome.stored(extent[0], len(inline))),
                 self.extents.named(extent[0]),
             )
 
     def after_interrupt(self) -> None:
-        """An exception leaves a call of ours."""
+        """Release this thread's locks and taken extents while an exception leaves zray."""
         self._connection.after_interrupt()
         self.extents.give_up()
 
     def write_result(
-        self, encoded: blob.Encoded, identity: ObjectId, holder: ProcessId, held: list[ObjectId]
+        self,
+        encoded: blob.Encoded,
+        result_id: ObjectId,
+        holder: ProcessId,
+        contained: list[ObjectId],
     ) -> bytes:
-        """Write a result for another process and register it; returns its outcome.
+        """Write and register a result that another process owns, and return its outcome.
 
-        The node hears of it with the next flush, which sends calls before messages: the outcome
-        can't overtake it.
+        A flush sends RPCs before messages, so the outcome cannot overtake the registration.
         """
         offset, _extent_bytes = self.write(encoded)
-        connection, named = self._connection, (self.extents.named(offset),)
+        connection, assign = self._connection, (self.extents.named(offset),)
         if self.before_result is not None:
-            self.before_result(identity)
+            self.before_result(result_id)
         with connection.lock:
             connection.session.outbox.call(
-                messages.REGISTER, identity, offset, encoded.nbytes, held, holder, then=named
+                messages.REGISTER, result_id, offset, encoded.nbytes, contained, holder, then=assign
             )
         if node_of(holder) != connection.node:
-            return outcome.ELSEWHERE_OUTCOME  # Its node will know where.
+            return outcome.ELSEWHERE_OUTCOME  # The holder's node will locate it.
         return outcome.stored(offset, encoded.nbytes)
 
     # -- reading -----------------------------------------------------------------------------
@@ -226,108 +229,105 @@ class Objects:
     def value(
         self,
         key: Key,
-        found: bytes,
+        result: bytes,
         *,
         writable: bool = False,
     ) -> Any:
-        """Return the value of an outcome; raises it where it is an error."""
-        tag = found[0]
+        """Return the value of an outcome, or raise its error."""
+        tag = result[0]
         if tag == _STORED or tag == outcome.ELSEWHERE:
-            return self._read(key, found, writable)
+            return self._read(key, result, writable)
         if tag == outcome.PICKLE or tag == outcome.BLOB:
-            return blob.decode(found, writable=writable)
+            return blob.decode(result, writable=writable)
         if tag == outcome.ERROR:
-            raise self.error(key, found)
+            raise self.error(key, result)
         if tag == outcome.HOLDING:
-            return self.value(key, outcome.held(found)[1], writable=writable)
+            return self.value(key, outcome.held(result)[1], writable=writable)
         raise errors.InternalError(f"an outcome of kind {tag} reached a reader")
 
-    def value_again(self, key: Key, found: bytes, writable: bool) -> Any:
-        """Return what value() does of a STORED outcome, where the same will be asked for soon."""
-        kept = self.kept_views.pop(key, None)
-        view = None if kept is None else kept.again()
+    def value_again(self, key: Key, result: bytes, writable: bool) -> Any:
+        """Return the value of a STORED outcome, and cache its view for the next read."""
+        cached = self.kept_views.pop(key, None)
+        view = None if cached is None else cached.again()
         if view is None:
-            found, gone = self._in_use(key, found)
-            if gone is None:
-                return self.value(key, found, writable=writable)
-            view = self._view(found, gone)
-            kept = self.segment.readers.kept(view)
+            result, unpin = self._in_use(key, result)
+            if unpin is None:
+                return self.value(key, result, writable=writable)
+            view = self._view(result, unpin)
+            cached = self.segment.readers.kept(view)
         value = blob.decode(view, writable=writable)
-        if kept is not None:
-            self.kept_views[key] = kept
+        if cached is not None:
+            self.kept_views[key] = cached
         return value
 
-    def _read(self, key: Key, found: bytes, writable: bool) -> Any:
-        found, gone = self._in_use(key, found)
-        if gone is None:
-            return self.value(key, found, writable=writable)
-        return blob.decode(self._view(found, gone), writable=writable)
+    def _read(self, key: Key, result: bytes, writable: bool) -> Any:
+        result, unpin = self._in_use(key, result)
+        if unpin is None:
+            return self.value(key, result, writable=writable)
+        return blob.decode(self._view(result, unpin), writable=writable)
 
-    def _view(self, found: bytes, gone: Callable[[], None]) -> memoryview:
-        offset, nbytes = _stored_location(found)
+    def _view(self, result: bytes, unpin: Callable[[], None]) -> memoryview:
+        offset, nbytes = _stored_location(result)
         try:
-            return self.segment.readers.view(offset, nbytes, gone)
+            return self.segment.readers.view(offset, nbytes, unpin)
         except BaseException:
-            gone()
+            unpin()
             raise
 
-    def part(self, key: Key, found: bytes, begin: int, nbytes: int, *, writable: bool) -> Any:
-        """Return the value that lies in a part of an object; its arrays have memory of their own.
-
-        One that is kept does not keep the others: that is why they are copied.
-        """
-        place, gone = self._in_use(key, found)
-        if gone is None:
-            raise self.error(key, place)
+    def part(self, key: Key, result: bytes, start: int, nbytes: int, *, writable: bool) -> Any:
+        """Return the value in one part of a slab. Arrays are copied, so that they do not pin it."""
+        location, unpin = self._in_use(key, result)
+        if unpin is None:
+            raise self.error(key, location)
         try:
-            offset, _nbytes = _stored_location(place)
-            view = self.segment.readable(offset + begin, nbytes)
+            offset, _nbytes = _stored_location(location)
+            view = self.segment.readable(offset + start, nbytes)
             return blob.decode(view, writable=writable)
         finally:
-            gone()
+            unpin()
 
-    def _in_use(self, key: Key, found: bytes) -> tuple[bytes, Callable[[], None] | None]:
-        """Return where an object lies, which it does until the function is called.
+    def _in_use(self, key: Key, result: bytes) -> tuple[bytes, Callable[[], None] | None]:
+        """Pin an object, and return its outcome and the function that unpins it.
 
-        Without a function it lies nowhere: its outcome is another one.
+        The function is None if the outcome is no longer STORED.
         """
         connection = self._connection
         results = connection.session.results
         while True:
             with connection.lock:
-                # Memory is short: the node may have asked for the extent since it was looked up.
-                # From view_opened() on it is not given away any more.
-                found = results.get(key, found)
-                if found[0] == _STORED:
-                    return found, connection.session.references.view_opened(key)
-            if found[0] != outcome.ELSEWHERE:
-                return found, None
+                # Under memory pressure the node may have reclaimed the extent since the lookup.
+                # After view_opened() it cannot.
+                result = results.get(key, result)
+                if result[0] == _STORED:
+                    return result, connection.session.references.view_opened(key)
+            if result[0] != outcome.ELSEWHERE:
+                return result, None
             self._waiter.await_keys([key], None)
 
-    def error(self, key: Key, found: bytes) -> BaseException:
-        """Return what an outcome that is an error raises."""
+    def error(self, key: Key, result: bytes) -> BaseException:
+        """Return the exception of an error outcome, and mark it as retrieved."""
         connection = self._connection
         references = connection.session.references
         with connection.lock:
-            references.unheard.asked(key, found)
-        error = decode_exception(found[1:])
+            references.unheard.asked(key, result)
+        error = decode_exception(result[1:])
         if isinstance(error, errors.ObjectStoreFullError):
-            # There was no room to bring it back from disk; it is still there, for the next get.
+            # The store had no space to restore the spilled object. The next get tries again.
             with connection.lock:
                 results = connection.session.results
-                if references.is_shared(key) and results.get(key) is found:
+                if references.is_shared(key) and results.get(key) is result:
                     results[key] = outcome.ELSEWHERE_OUTCOME
         return error
 
-    # -- giving back ---------------------------------------------------------------------------
+    # -- releasing memory ------------------------------------------------------------------------
 
     def _free_private(self, number: int) -> None:
-        place = self.own.get(number)
-        if place is None:
+        extent = self.own.get(number)
+        if extent is None:
             return
-        self.extents.keep(*place, partial(self.own.pop, number))
+        self.extents.keep(*extent, partial(self.own.pop, number))
 
-    def _register_private(self, number: int, held: list[ObjectId]) -> None:
+    def _register_private(self, number: int, contained: list[ObjectId]) -> None:
         offset, _extent_bytes = self.own[number]
         session = self._connection.session
         _offset, nbytes = outcome.stored_location(session.results[number])
@@ -337,13 +337,13 @@ class Objects:
             session.references.id_of(number),
             offset,
             nbytes,
-            held,
+            contained,
             self._connection.process,
             then=(partial(self.own.pop, number), registered),
         )
 
     def give_back(self) -> None:
-        """Memory is short at the node: free idle extents, hand over private objects."""
+        """Under memory pressure, free idle extents and let the node spill private objects."""
         connection = self._connection
         self.extents.hear_ahead()
         with connection.lock:
@@ -352,16 +352,16 @@ class Objects:
             self.extents.give_back()
             for number in list(self.own):
                 references.share(number)
-            # An empty FREE tells the node that this process has nothing more to give.
+            # An empty FREE tells the node that this process has nothing more to release.
             connection.session.outbox.call(messages.FREE, [])
         self._sender.flush()
 
     def forked(self) -> None:
-        """In a forked child: arrays stay readable, and nothing but they keeps the node's memory."""
+        """Detach a forked child. Its arrays stay readable, and only they keep the memory mapped."""
         leave_to_parent(self._descriptors)
 
     def close(self) -> None:
-        """Unmap; views that are alive keep their memory."""
+        """Unmap the store. Live views keep their memory."""
         if self._segment is not None:
             self._segment.close()
         else:
@@ -373,10 +373,7 @@ class Objects:
 
 
 def _segment_class() -> type[Segment]:
-    """Load what maps the store, and numpy with it.
-
-    Raises ObjectStoreFullError where this process can't open one more file for it.
-    """
+    """Import Segment, and numpy with it. Raise ObjectStoreFullError if no file can be opened."""
     try:
         from zray.store.segment import Segment
     except OSError as error:

@@ -40,9 +40,9 @@ class TaskClient:
         client.session.tasks.split_values = MapResults().item
 
     def check_resources(self, request: dict[str, int], name: str, *, actor: bool = False) -> None:
-        """Raise where no node will ever meet this request: waiting would be for ever.
+        """Raise if a standalone node can never satisfy this request.
 
-        Among others it waits for a node that does, and the driver is told.
+        In a cluster the request waits for a suitable node to join, and the driver gets a warning.
         """
         if self._connection.welcome["in_cluster"]:
             return
@@ -106,9 +106,9 @@ class TaskClient:
         else:
             encoder.add_iterable(items)
         batches: list[TaskBatch] = []
-        for mode, count, calls, keep in encoder.chunks:
+        for mode, count, calls, keepalive in encoder.chunks:
             with self._lock:
-                batch = session.tasks.map_batch(task_class, mode, count or len(calls), keep)
+                batch = session.tasks.map_batch(task_class, mode, count or len(calls), keepalive)
                 session.resolver.submit_map(batch, calls)
             batches.append(batch)
             if self._hooks.on_submitted is not None:
@@ -117,24 +117,24 @@ class TaskClient:
         return RefSequence(self._client, batches)
 
     def stream(self, number: int) -> ObjectRefGenerator[Any]:
-        """Follow generator task ``number``."""
+        """Return the ObjectRefGenerator of a streaming task."""
         return ObjectRefGenerator(self._client, number, self._session.streams.open[number])
 
     @whole
     def cancel(self, ref: ObjectRef[Any], *, force: bool, recursive: bool) -> None:
-        """Ask for the end of the task or call that makes this ref."""
+        """Cancel the task or call that produces this ref, through its owner if that is remote."""
         if not isinstance(ref.key, int):
-            maker, number = owner_of(ref.key), number_of(ref.key)
+            owner, number = owner_of(ref.key), number_of(ref.key)
             with self._lock:
                 outbox = self._session.outbox
-                outbox.connect(maker, ipc_endpoint(self._connection.directory, maker.hex()))
-                outbox.message(maker, messages.CANCEL_ASKED, number, force, recursive)
+                outbox.connect(owner, ipc_endpoint(self._connection.directory, owner.hex()))
+                outbox.message(owner, messages.CANCEL_ASKED, number, force, recursive)
             self._sender.flush()
         elif not self._client.waiter.is_ready(ref.key):
             self.cancel_number(task_number_of(ref.key), force=force, recursive=recursive)
 
     def _on_cancel_request(self, number: int, force: bool, recursive: bool) -> None:
-        """Another process has this ref: cancel what makes it when this message is over."""
+        """Handle another process's cancel request, deferred until this message has been handled."""
 
         def cancel() -> None:
             if not self._client.waiter.is_ready(number):
@@ -144,7 +144,7 @@ class TaskClient:
 
     @whole
     def cancel_number(self, number: int, *, force: bool = False, recursive: bool) -> None:
-        """Ask for the end of a task or call by its number; nothing where it has ended."""
+        """Cancel a task or call by its number, unless it has finished."""
         self._sender.flush()
         with self._lock:
             session = self._session

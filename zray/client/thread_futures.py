@@ -1,9 +1,8 @@
-"""Futures of concurrent.futures that get the value or the error of a ref.
+"""The concurrent.futures.Future that ObjectRef.future() returns.
 
-What    RefFuture, what ObjectRef.future() returns; the one thread in which values for futures are
-        unpickled and callbacks run. Where a program's loop drives the session, its turns do that.
-Never   holds up the end of a program: the thread is a daemon, and once the program ends a future
-        that is pending gets an error and calls nobody.
+One daemon thread unpickles the values and runs the callbacks, unless an embedding loop drives the
+session and does that itself. Futures never delay the program's exit: a future that is still pending
+then gets an error, and its callbacks do not run.
 """
 
 from __future__ import annotations
@@ -25,26 +24,23 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _Work = Callable[[], "Client | None"]
-"""Returns whose session something may have been submitted to by it."""
+"""A job for the futures thread. It returns the client to flush if it may have submitted tasks."""
 _JOIN_S = 5.0
 
 
 class RefFuture(concurrent.futures.Future[T]):
-    """A future that a ref settles.
-
-    result() and exception() take a timeout in seconds; None and infinity wait for ever.
-    """
+    """A future for the value of a ref. Timeouts are in seconds; None and infinity wait forever."""
 
     _unheard: Ref | None = None
-    """Of an error: until somebody looks at it, it counts as one that nobody asked for."""
+    """The ref of an error that counts as unhandled until result() or exception() is called."""
     _awaited: Ref | None = None
-    """Until it is settled. Closures in its place would be a third of what the collector visits."""
+    """The pending ref. Closures instead of this field would be a third of all GC-tracked objects.
+    """
     _unsent: Client | None = None
-    """Who is to send what is awaited, where that gathers."""
+    """The client to flush before waiting, if the task may still be in a batch."""
     _calls_back = False
 
     def result(self, timeout: float | None = None) -> T:
-        """Return the value, or raise the error, or TimeoutError when the time is over."""
         self._send_now()
         try:
             return super().result(seconds(timeout, may_be_over=True))
@@ -52,19 +48,18 @@ class RefFuture(concurrent.futures.Future[T]):
             self._hear()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Return the error, None for a value; raises TimeoutError when the time is over."""
         self._send_now()
-        found = super().exception(seconds(timeout, may_be_over=True))
+        error = super().exception(seconds(timeout, may_be_over=True))
         self._hear()
-        return found
+        return error
 
     def add_done_callback(self, fn: Callable[[concurrent.futures.Future[T]], object]) -> None:
-        """Call fn(self) when it is settled, unless the program has ended before."""
+        """Call fn(self) when the future is done, unless the program is exiting."""
         self._calls_back = True
         super().add_done_callback(lambda future: None if _thread.program_ended else fn(future))
 
     def settle(self, ref: Ref) -> None:
-        """Take over what the ref has."""
+        """Set the result or exception from a ready ref."""
         client = ref.client
         client.waiter.goes_on()
         try:
@@ -72,7 +67,7 @@ class RefFuture(concurrent.futures.Future[T]):
         except BaseException as error:
             if client.getter.not_heard(ref.key):
                 self._unheard = ref
-            # A future refuses StopIteration; whoever gets the ref itself sees it unchanged.
+            # A future rejects StopIteration. get() still raises it unchanged.
             self.set_exception(
                 RuntimeError(repr(error)) if isinstance(error, StopIteration) else error
             )
@@ -85,7 +80,7 @@ class RefFuture(concurrent.futures.Future[T]):
             client.sender.flush_submissions()
 
     def _arrived(self) -> None:
-        """Unpickling runs user code, which must not run in the background thread."""
+        """Hand over to the futures thread, because unpickling runs user code."""
         _thread.do(self._settle_awaited)
 
     def _settle_awaited(self) -> Client | None:
@@ -104,12 +99,9 @@ class RefFuture(concurrent.futures.Future[T]):
 
 
 class LoopFuture(RefFuture[T]):
-    """One of a session that the program's own loop drives, and settles in its turns.
+    """A future in a session that an embedding loop drives. The loop resolves it.
 
-    Whoever waits for it reads the inbox, as get() does: it may be the thread of that loop.
-
-    Args:
-        ref: whose value it gets.
+    A waiting thread reads the transport itself, as in get(), because it may be the loop's thread.
     """
 
     def __init__(self, ref: Ref) -> None:
@@ -118,20 +110,18 @@ class LoopFuture(RefFuture[T]):
         self._claim = threading.Lock()
 
     def result(self, timeout: float | None = None) -> T:
-        """Return the value, or raise the error, or TimeoutError when the time is over."""
         return super().result(self._wait(timeout))
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Return the error, None for a value; raises TimeoutError when the time is over."""
         return super().exception(self._wait(timeout))
 
     def settle_once(self) -> None:
-        """Take over what the ref has; two threads may come to that."""
+        """Resolve the future, unless another thread does."""
         if self._claim.acquire(False):
             self.settle(self._ref)
 
     def _wait(self, timeout: float | None) -> float | None:
-        """Wait until it can be settled, and settle it; returns how long to wait for others."""
+        """Wait for the ref and resolve the future. Return the timeout for the base class."""
         if self.done():
             return timeout
         ref, left_s = self._ref, seconds(timeout, may_be_over=True)
@@ -142,14 +132,14 @@ class LoopFuture(RefFuture[T]):
         except (errors.LoopWaitError, errors.DeadlockError):
             raise
         except errors.ZrayError:
-            self.settle_once()  # The session has ended: that is the outcome.
+            self.settle_once()  # The session is closed, and the future gets that error.
             return None
         self.settle_once()
-        return None  # Whoever else has begun to settle it is about to end.
+        return None  # If another thread is resolving the future, it finishes soon.
 
 
 def future_of(ref: Ref) -> RefFuture[Any]:
-    """Return a future that gets the value or error of a ref."""
+    """Return a future for the value of a ref."""
     loop = ref.client.hooks.embedding_loop
     if loop is not None:
         return _future_in_turns(ref, loop)
@@ -169,7 +159,7 @@ def _future_in_turns(ref: Ref, loop: EmbeddingLoop) -> RefFuture[Any]:
 
     def settle_soon() -> None:
         if ref.client.connection.closed:
-            future.settle_once()  # No turn comes any more.
+            future.settle_once()  # The loop will not run again.
         else:
             loop.call_soon_threadsafe(future.settle_once)
 
@@ -179,48 +169,46 @@ def _future_in_turns(ref: Ref, loop: EmbeddingLoop) -> RefFuture[Any]:
 
 
 def close() -> None:
-    """End the thread, where there is one; what it has been given is done first."""
+    """Stop the futures thread after its queued work."""
     _thread.close()
 
 
 def program_ends() -> None:
-    """What is pending from now on is nobody's loss: say nothing of it."""
+    """Suppress callbacks and shutdown errors from now on, because the program is exiting."""
     _thread.program_ended = True
-    told = threading.excepthook
+    previous_hook = threading.excepthook
 
-    def without_ours(failure: threading.ExceptHookArgs) -> None:
-        # A daemon thread was in the middle of a wait, and will not live to see more of it.
+    def ignore_shutdown_errors(failure: threading.ExceptHookArgs) -> None:
+        # A daemon thread was waiting in zray when the session was shut down.
         if not isinstance(failure.exc_value, errors.NotInitializedError):
-            told(failure)
+            previous_hook(failure)
 
-    threading.excepthook = without_ours
+    threading.excepthook = ignore_shutdown_errors
 
 
 class _Thread:
-    """Does one thing after the other; started at first use, and anew after close()."""
+    """A thread that runs queued work in order. It starts on first use, and again after close()."""
 
     def __init__(self) -> None:
         self.program_ended = False
-        """Nobody is left to be called back."""
         self._lock = threading.Lock()
         self._work: queue.SimpleQueue[_Work | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
 
     def do(self, work: _Work) -> None:
-        """Do this soon."""
         with self._lock:
             if self._thread is None or not self._thread.is_alive():
                 self._work = queue.SimpleQueue()
                 self._thread = threading.Thread(
                     target=_do_all, args=(self._work,), name="zray-futures", daemon=True
                 )
-                # The interpreter may be so near its end that it starts none: nobody waits then.
+                # At interpreter shutdown no thread can start, and no caller is waiting.
                 with contextlib.suppress(RuntimeError):
                     self._thread.start()
             self._work.put(work)
 
     def close(self) -> None:
-        """End when all that was given is done, or the caller's patience."""
+        """Stop the thread, and wait a limited time for it to finish the queued work."""
         with self._lock:
             thread, self._thread = self._thread, None
             self._work.put(None)
@@ -228,12 +216,12 @@ class _Thread:
             thread.join(_JOIN_S)
 
 
-def _do_all(given: queue.SimpleQueue[_Work | None]) -> None:
-    while (work := given.get()) is not None:
+def _do_all(work_queue: queue.SimpleQueue[_Work | None]) -> None:
+    while (work := work_queue.get()) is not None:
         client = work()
-        if client is not None and given.empty():
-            client.sender.flush_submissions()  # What callbacks have submitted.
-        del work, client  # They keep a ref.
+        if client is not None and work_queue.empty():
+            client.sender.flush_submissions()  # Send the callbacks' submissions.
+        del work, client  # They would keep a ref alive.
 
 
 _thread = _Thread()

@@ -36,7 +36,7 @@ _RECONNECT_MS = 10.0
 
 
 class Timers:
-    """Times are those of time.monotonic(); None means that nothing is scheduled."""
+    """The deadlines of one client, in time.monotonic() seconds. None means unscheduled."""
 
     def __init__(self, connection: Connection) -> None:
         self._session = connection.session
@@ -116,8 +116,8 @@ class Timers:
         self.sleeps_forever = timeout is None
         for due in (self.report_at, self.tick_at):
             if due is not None:
-                left = max(0.0, (due - time.monotonic()) * 1000)
-                timeout = left if timeout is None else min(timeout, left)
+                left_ms = max(0.0, (due - time.monotonic()) * 1000)
+                timeout = left_ms if timeout is None else min(timeout, left_ms)
         return timeout
 
     def _session_timeout_ms(self) -> float | None:

@@ -1,8 +1,8 @@
-"""Errors that nobody asked for, on stderr.
+"""Prints task errors that the program never retrieved.
 
-What    UnheardErrors prints each kind of error once, with its traceback, and counts those like it.
-        Alike are errors of one type from one place in the code, whatever their message.
-Never   tells of what somebody did on purpose, or runs code of an exception's class.
+Each kind of error is printed once with its traceback, and repeats are only counted. Errors are of
+one kind if they have the same type and traceback, whatever their messages. Deliberate failures,
+such as cancellations, are not printed. The code of a user's exception class never runs here.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from zray.client.driver_logs import write_lines
 from zray.serialization.exceptions import report_of
 
 _AGAIN_S = 10.0
-"""A kind that was told of is told of again after so long, as a number."""
+"""The minimum interval between two reports of a kind's repeat count."""
 _KINDS_MAX = 1000
 _PURPOSES = (
     errors.TaskCancelledError,
     errors.TaskPlacementGroupRemovedError,
     errors.ActorPlacementGroupRemovedError,
 )
-_ENDED_ON_PURPOSE = (  # Reasons, as brokers and actors give them.
+_ENDED_ON_PURPOSE = (  # These must match the death reasons in brokers/ and actors/.
     "zray.kill() ended it",
     "it ended itself: exit_actor()",
     "it ended itself: __ray_terminate__",
@@ -36,39 +36,40 @@ _ENDED_ON_PURPOSE = (  # Reasons, as brokers and actors give them.
 
 
 class _Kind:
-    """Errors that are alike."""
+    """One kind of error, and the count of its unreported repeats."""
 
-    def __init__(self, headline: str, told_at: float) -> None:
+    def __init__(self, headline: str, printed_at: float) -> None:
         self.headline = headline
-        self.told_at = told_at
+        self.told_at = printed_at
         self.untold = 0
 
 
 class UnheardErrors:
-    """What is printed by one process."""
+    """The log of one process's unhandled errors."""
 
     def __init__(self) -> None:
         self.is_on = True
-        """What errors_to_driver says."""
+        """The errors_to_driver setting."""
         self._kinds: dict[str, _Kind] = {}
         self._lock = threading.Lock()
 
-    def tell(self, left: Iterable[tuple[str, bytes, bool]], now: float) -> None:
-        """Print these, or count them.
+    def tell(self, unhandled: Iterable[tuple[str, bytes, bool]], now: float) -> None:
+        """Print new kinds of errors, and count repeats.
 
         Args:
-            left: id, outcome, and whether the very same error was raised to somebody.
-            now: seconds of a clock that never goes back.
+            unhandled: each error's object id, its outcome, and whether the same error was raised
+                for another object.
+            now: the monotonic time in seconds.
         """
         if not self.is_on:
             return
         lines: list[str] = []
         with self._lock:
             fresh: dict[str, str] = {}
-            for identity, found, was_raised in left:
-                report = _report(found)
+            for object_id, packed, was_raised in unhandled:
+                report = _report(packed)
                 if report is None or (was_raised and not isinstance(report, errors.TaskError)):
-                    continue  # One death is the error of many calls.
+                    continue  # One actor's death fails many calls.
                 kind = _kind_of(report)
                 if kind not in self._kinds:
                     if len(self._kinds) >= _KINDS_MAX:
@@ -76,27 +77,27 @@ class UnheardErrors:
                         self._kinds.clear()
                     text = str(report)
                     if not isinstance(report, errors.TaskError):
-                        text = f"{identity}: {text}"  # Its text may say "it".
+                        text = f"{object_id}: {text}"  # The message may not name the object.
                     self._kinds[kind] = _Kind(text.partition("\n")[0], now)
                     fresh[kind] = text
                 elif isinstance(report, errors.TaskError):
                     self._kinds[kind].untold += 1
             for kind, text in fresh.items():
-                lines.append(f"zray: an error that nobody asked for: {text}")
+                lines.append(f"zray: unhandled error: {text}")
                 lines += self._more(self._kinds[kind], now, named=False)
-            for each in self._kinds.values():
-                if now - each.told_at >= _AGAIN_S:
-                    lines += self._more(each, now, named=True)
+            for entry in self._kinds.values():
+                if now - entry.told_at >= _AGAIN_S:
+                    lines += self._more(entry, now, named=True)
         write_lines(sys.stderr, lines)
 
     def end(self) -> None:
-        """Print how many there were of each kind that was told of."""
+        """Print the remaining repeat counts."""
         with self._lock:
             lines = self._rest()
         write_lines(sys.stderr, lines)
 
     def _rest(self) -> list[str]:
-        return [line for each in self._kinds.values() for line in self._more(each, 0, named=True)]
+        return [line for entry in self._kinds.values() for line in self._more(entry, 0, named=True)]
 
     def _more(self, kind: _Kind, now: float, *, named: bool) -> list[str]:
         if not kind.untold:
@@ -105,10 +106,10 @@ class UnheardErrors:
         return [f"zray: … and {count} more like it" + (f": {kind.headline}" if named else "")]
 
 
-def _report(found: bytes) -> errors.ZrayError | None:
-    """Return what an outcome says; None where somebody has meant it to be so."""
+def _report(packed: bytes) -> errors.ZrayError | None:
+    """Decode an error outcome, or return None if the failure was deliberate."""
     try:
-        report = report_of(found[1:])
+        report = report_of(packed[1:])
     except errors.SerializationError as error:
         return error
     if isinstance(report, _PURPOSES):

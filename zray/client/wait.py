@@ -1,6 +1,6 @@
-"""Waits for some of many refs: zray.wait(), and results in the order they come.
+"""Waits for some of many refs: zray.wait(), and results in order of completion.
 
-split() and Arrivals watch the session for arrivals, so n outcomes cost n steps and not n scans.
+Both register a wait set with the session, so n outcomes cost n steps instead of n scans.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Arrivals:
-    """Refs whose outcomes are awaited, taken in the order the outcomes come."""
+    """A set of pending refs, which are taken in order of completion."""
 
     def __init__(self, client: Runtime) -> None:
         self._client = client
@@ -31,10 +31,7 @@ class Arrivals:
         return len(self._refs)
 
     def add(self, refs: list[ObjectRef[Any]]) -> None:
-        """Follow these as well; those that are ready have arrived, in this order.
-
-        Raises ValueError where one is there already.
-        """
+        """Add refs. Ready ones are queued in the given order. A duplicate raises ValueError."""
         keys = [ref.key for ref in refs]
         before = len(self._refs)
         self._refs.update(zip(keys, refs, strict=True))
@@ -45,7 +42,7 @@ class Arrivals:
             client.session.follow(self._watch, keys)
 
     def take(self, count_max: int, timeout_s: float | None = None) -> list[ObjectRef[Any]]:
-        """Wait until one has arrived; return up to ``count_max`` of those that have, [] if late."""
+        """Wait for a ref to complete, and return up to ``count_max``; return [] on timeout."""
         arrived = self._watch.arrived
         if not arrived:
             self._client.receiver.wait_until(partial(self._watch.has, 1), timeout_s)
@@ -53,11 +50,10 @@ class Arrivals:
         return [self._refs.pop(arrived.popleft()) for _ in range(ready)]
 
     def end_with_error(self, taken: list[ObjectRef[Any]]) -> None:
-        """One error is raised, and stands for these and for all that is under way."""
+        """Mark the errors of `taken` and of all pending refs as retrieved, after one was raised."""
         self._client.getter.heard_for([*taken, *self._refs.values()])
 
     def close(self) -> None:
-        """Follow nothing any more."""
         self._watch.closed = True
 
 
@@ -71,40 +67,37 @@ def split(
     *,
     fetch: bool = True,
 ) -> tuple[list[Any], list[Any]]:
-    """Split refs into ready and not, num_returns ready unless time is over; order kept.
+    """Implement zray.wait(): return the ready refs and the others, each in their order.
 
     Args:
-        client: the runtime of all the refs.
-        refs: ObjectRefs and generators.
-        keys: the key of each ref, a generator itself.
-        generators: those among the refs.
-        num_returns: how many to wait for, and how many to return as ready at most.
-        timeout_s: seconds to wait at most, None: for ever.
-        fetch: a ref is ready when its value is on this node; False: when it is anywhere.
+        keys: the key of each ref. A generator is its own key.
+        generators: the generators among the refs.
+        fetch: whether a ref is ready only when its value is on this node.
 
-    Raises ValueError where a ref is there twice.
+    Raises:
+        ValueError: a ref occurs twice.
     """
     distinct = set(keys)
     if len(distinct) != len(refs):
         raise ValueError("zray.wait() was given the same ref twice")
     wait = _Wait(client, keys, distinct, generators, num_returns, fetch=fetch)
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
-    left, in_time = timeout_s, True
+    left_s, in_time = timeout_s, True
     positions = wait.ready_at()
     if len(positions) < num_returns and client.session.tasks.are_open_and_quick():
         _read_first(client)
         positions = wait.ready_at()
     while in_time and len(positions) < num_returns:
-        in_time = wait.enough(left)
+        in_time = wait.enough(left_s)
         positions = wait.ready_at()
-        left = None if deadline is None else max(0.0, deadline - time.monotonic())
+        left_s = None if deadline is None else max(0.0, deadline - time.monotonic())
     return [refs[position] for position in positions], _others(refs, positions)
 
 
 def _read_first(client: Runtime) -> None:
-    """Take in what has come before a wait sends the tasks that have gathered: none may be needed.
+    """Read pending results before a wait flushes the open batch, which may then be unnecessary.
 
-    Who submits another one for each that ends would else send ever fewer at a time.
+    Otherwise a program that submits one task per finished task would send ever smaller batches.
     """
     locks = (client.lock, client.connection.send_lock, client.connection.read_lock)
     if not (client.connection.closed or any(lock._is_owned() for lock in locks)):
@@ -136,17 +129,17 @@ class _Wait:
         self.num_returns = num_returns
 
     def ready_at(self) -> list[int]:
-        """Return where the first ready ones are, at most num_returns."""
-        # Whoever waits for one of n refs at a time comes here n times: C code looks at the n.
+        """Return the positions of the first ready refs, at most num_returns."""
+        # A program that waits for n refs one by one gets here n times, so C code does the scan.
         results = self.client.results
         if self.generators:
-            looks: Iterable[bool] = map(self._is_ready, self.keys)
+            candidates: Iterable[bool] = map(self._is_ready, self.keys)
         elif results.keys().isdisjoint(self.distinct):
             return []
         else:
-            looks = map(results.__contains__, self.keys)
+            candidates = map(results.__contains__, self.keys)
         positions: list[int] = []
-        for position in compress(count(), looks):
+        for position in compress(count(), candidates):
             if self._is_ready(self.keys[position]):
                 positions.append(position)
                 if len(positions) == self.num_returns:
@@ -159,27 +152,27 @@ class _Wait:
         return self.client.waiter.is_ready(key) if self.fetch else key in self.client.results
 
     def enough(self, timeout_s: float | None) -> bool:
-        """Wait until num_returns may be ready; False when the time is over.
+        """Wait until num_returns refs may be ready. Return False on timeout.
 
-        No ref is looked at until as many outcomes have come as are wanted, so that a wait for k
-        of n refs costs n looks, not n a message.
+        The refs are checked only after enough outcomes have arrived, so a wait for k of n refs
+        costs n checks in total instead of n per message.
         """
-        client, watch = self.client, Watch(Purpose.GET if self.fetch else Purpose.PLACE)
+        client, wait_set = self.client, Watch(Purpose.GET if self.fetch else Purpose.PLACE)
         awaited = self.distinct
         if self.generators:
             awaited = awaited.difference(self.generators)
             for generator in self.generators:
                 awaited.update(generator.next_keys())
         with client.lock:
-            client.session.follow(watch, awaited)
-        wanted = self.num_returns
+            client.session.follow(wait_set, awaited)
+        needed = self.num_returns
         if self.generators:
-            # An item and the end may both be here, and are one ready generator.
-            wanted += len(watch.arrived) - len(self.ready_at())
+            # A generator counts once, even if both an item and its completion have arrived.
+            needed += len(wait_set.arrived) - len(self.ready_at())
         try:
-            return client.receiver.wait_until(partial(watch.has, wanted), timeout_s)
+            return client.receiver.wait_until(partial(wait_set.has, needed), timeout_s)
         finally:
-            watch.closed = True
+            wait_set.closed = True
 
 
 def _others(refs: list[Any], positions: list[int]) -> list[Any]:

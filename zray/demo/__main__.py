@@ -1,7 +1,8 @@
-"""Train a CartPole policy with tasks and an actor: zray's main demonstration.
+"""The demo's driver, which trains a CartPole policy with tasks and an actor.
 
-What    The driver: rollout tasks play, a learner actor improves, nested tasks evaluate, repeat.
-Never   lets the order in which tasks finish reach the learner: one seed gives one curve.
+In each generation, rollout tasks play episodes, nested tasks evaluate the policy, and a learner
+actor improves it. The order in which tasks finish never reaches the learner, so a seed determines
+the learning curve.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ EXAMPLES = """Examples:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to train; nothing in it depends on the machine."""
+    """The training settings, none of which depend on the machine."""
 
     seed: int
     target: float
@@ -66,8 +67,8 @@ class Plan:
 def play_generation(
     plan: Plan, number: int, weights: zray.ObjectRef[Array], display: Display
 ) -> tuple[Generation, list[zray.ObjectRef[Trajectory]]]:
-    """Play generation `number` of the policy `weights`; return its results and its rollouts."""
-    # The evaluation goes first: it is the longest piece of work, and the rollouts fill its gaps.
+    """Play one generation with the policy `weights`, and return its statistics and rollouts."""
+    # Submit the evaluation first: it takes longest, and the rollouts fill its gaps.
     evaluation = evaluate.remote(weights, evaluation_seeds(plan.seed, number, EVALUATION_EPISODES))
     rollouts = [
         rollout.remote(weights, seed) for seed in training_seeds(plan.seed, number, plan.episodes)
@@ -75,14 +76,14 @@ def play_generation(
     display.begin(number, plan.episodes)
     pending: list[zray.ObjectRef[Any]] = [evaluation, *rollouts]
     while pending:
-        # Short episodes finish first, and are shown first.
+        # Show each result as it arrives. Short episodes finish first.
         ready, pending = zray.wait(pending, num_returns=1)
         for ref in ready:
             if ref == evaluation:
                 display.evaluated(_mean(zray.get(evaluation)))
             else:
                 display.rollout_finished(len(zray.get(ref).rewards))
-    # From here on in the order of their seeds: this is what makes the curve repeatable.
+    # From here on, use the results in seed order, which makes the curve reproducible.
     trajectories = zray.get(rollouts)
     returns = [float(trajectory.rewards.sum()) for trajectory in trajectories]
     row = Generation(
@@ -98,7 +99,7 @@ def play_generation(
 
 
 def train(plan: Plan, display: Display, curve: list[Generation]) -> bool:
-    """Train until solved or out of generations; append to `curve`; return whether it solved."""
+    """Train until solved or out of generations, appending to `curve`. Return whether solved."""
     learner = Learner.remote(plan.seed)
     weights = learner.weights.remote()
     for number in range(plan.generations_max):
@@ -107,18 +108,20 @@ def train(plan: Plan, display: Display, curve: list[Generation]) -> bool:
         display.end(row)
         if row.evaluation_mean >= plan.target:
             return True
-        # The rollouts go to the actor as refs; the driver does not wait for the new policy either:
-        # the next generation's tasks do.
+        # Pass the rollouts as refs. The next generation's tasks wait for the new policy, so the
+        # driver does not have to.
         weights = learner.improve.remote(*rollouts)
     return False
 
 
 def main(
-    seed: Annotated[int, typer.Option(min=0, help="Same seed, same curve.")] = 0,
+    seed: Annotated[
+        int, typer.Option(min=0, help="Random seed. The same seed gives the same curve.")
+    ] = 0,
     workers: Annotated[
         int | None,
         typer.Option(
-            min=1, help="CPUs to use, a worker process each, on each node.", show_default="all"
+            min=1, help="CPUs per node, with one worker process each.", show_default="all"
         ),
     ] = None,
     nodes: Annotated[
@@ -128,12 +131,14 @@ def main(
     target: Annotated[
         float, typer.Option(min=1, max=500, help="Evaluation mean that counts as solved.")
     ] = 475.0,
-    generations_max: Annotated[int, typer.Option(min=1, help="Give up after these.")] = 200,
+    generations_max: Annotated[
+        int, typer.Option(min=1, help="Give up after this many generations.")
+    ] = 200,
     out: Annotated[
-        Path, typer.Option(file_okay=False, help="Directory for the picture and the numbers.")
+        Path, typer.Option(file_okay=False, help="Directory for the plot and the CSV file.")
     ] = Path("demo-out"),
 ) -> None:
-    """Check the options, train on nodes of this process's own, and report."""
+    """Train on freshly started local nodes, and report the result."""
     try:
         out.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -155,14 +160,14 @@ def main(
 
 @contextlib.contextmanager
 def running(nodes: int, workers: int | None) -> Generator[None]:
-    """Start the nodes and connect to the first one; at the end nothing of them is left."""
+    """Start the nodes and connect to the first one. Stop them all on exit."""
     if nodes == 1:
         with zray.init(num_cpus=workers):
             yield
         return
     from zray.testing import Cluster
 
-    # Each as many CPUs as were asked for, else an equal part of the machine's.
+    # By default, the nodes share the machine's CPUs equally.
     num_cpus = workers or max(1, len(os.sched_getaffinity(0)) // nodes)
     with Cluster() as cluster:
         for _ in range(nodes):
@@ -180,7 +185,7 @@ def report(
     solved: bool,
     elapsed_s: float,
 ) -> None:
-    """Write the csv and the picture of `curve` into `out` and say where they are."""
+    """Write the CSV file and the plot into `out`, and print a summary."""
     outcome = "Solved in" if solved else "Not solved after"
     summary = f"{outcome} {_generations(len(curve))}"
     picture = draw(

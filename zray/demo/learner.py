@@ -1,7 +1,6 @@
 """The learner: an actor that holds the policy and improves it from finished episodes.
 
-What    REINFORCE with a baseline per step, Adam as the optimiser; `improved` is the pure step.
-Never   plays an episode, and never sees how the episodes were spread over workers.
+The algorithm is REINFORCE with a per-step baseline, and the optimiser is Adam.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ SQUARE_DECAY = 0.99
 
 
 class LearnerState(NamedTuple):
-    """Everything the next step depends on: the weights and Adam's two running means."""
+    """The weights and the state of the Adam optimiser."""
 
     weights: Array
     gradient_mean: Array
@@ -31,16 +30,16 @@ class LearnerState(NamedTuple):
 
 
 def initial_state(seed: int) -> LearnerState:
-    """Return the untrained state of `seed`."""
+    """Return the untrained state for `seed`."""
     weights = initial_weights(seed)
     return LearnerState(weights, np.zeros_like(weights), np.zeros_like(weights), 0)
 
 
 def advantages(rewards: Sequence[Array]) -> list[Array]:
-    """Return, per episode and step, how much better the rest of the episode went than usual.
+    """Return the advantage of each step of each episode: its discounted return minus a baseline.
 
-    "Usual" is the mean discounted return, at that step, of all episodes that got so far. The
-    result has mean 0 and standard deviation 1 over the whole generation.
+    The baseline is the mean discounted return of all episodes that reached that step. The result is
+    normalised to mean 0 and standard deviation 1 over the generation.
     """
     steps_max = max(len(episode) for episode in rewards)
     reward = np.zeros((len(rewards), steps_max))
@@ -53,16 +52,16 @@ def advantages(rewards: Sequence[Array]) -> list[Array]:
     for step in reversed(range(steps_max)):
         ahead = reward[:, step] + DISCOUNT * ahead
         to_go[:, step] = ahead
-    usual = (to_go * played).sum(axis=0) / played.sum(axis=0)
-    advantage = (to_go - usual) * played
+    baseline = (to_go * played).sum(axis=0) / played.sum(axis=0)
+    advantage = (to_go - baseline) * played
     spread = float(np.sqrt((advantage * advantage).sum() / played.sum()))
-    # Episodes of all the same length say nothing about what was better: the spread is then 0.
+    # If all episodes have the same length, the spread is 0.
     advantage /= max(spread, 1e-8)
     return [advantage[row, : len(episode)] for row, episode in enumerate(rewards)]
 
 
 def improved(state: LearnerState, trajectories: Sequence[Trajectory]) -> LearnerState:
-    """Return the state one Adam step further up the policy gradient of `trajectories`."""
+    """Return the state after one Adam step along the policy gradient of `trajectories`."""
     slope = gradient(
         state.weights,
         np.concatenate([trajectory.observations for trajectory in trajectories]),
@@ -72,7 +71,7 @@ def improved(state: LearnerState, trajectories: Sequence[Trajectory]) -> Learner
     step_count = state.step_count + 1
     mean = MEAN_DECAY * state.gradient_mean + (1 - MEAN_DECAY) * slope
     square = SQUARE_DECAY * state.gradient_square_mean + (1 - SQUARE_DECAY) * slope * slope
-    # Both running means start at zero; dividing by the weight they have seen so far undoes that.
+    # Adam's bias correction: both running means start at zero.
     direction = mean / (1 - MEAN_DECAY**step_count)
     scale = np.sqrt(square / (1 - SQUARE_DECAY**step_count)) + 1e-8
     weights = state.weights + LEARNING_RATE * direction / scale
@@ -80,14 +79,14 @@ def improved(state: LearnerState, trajectories: Sequence[Trajectory]) -> Learner
 
 
 class Learner(zray.Actor):
-    """The actor: one `LearnerState`, replaced by every call of `improve`."""
+    """The actor that holds the current `LearnerState`."""
 
     def __init__(self, seed: int) -> None:
         self._state = initial_state(seed)
 
     @zray.method
     def weights(self) -> Array:
-        """Return the policy as it is now, float64 of shape (WEIGHTS_LEN,)."""
+        """Return the current policy, as float64 of shape (WEIGHTS_LEN,)."""
         return self._state.weights
 
     @zray.method

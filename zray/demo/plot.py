@@ -1,7 +1,6 @@
-"""The learning curve: what is known about each generation, as a csv file and as a picture.
+"""Writes the learning curve as a CSV file and as a picture.
 
-What    One `Generation` per line of curve.csv, and the same numbers drawn as learning-curve.png.
-Never   writes a time or a host name: the same seed writes the same curve.csv, byte for byte.
+The CSV file contains no times or host names, so the same seed gives an identical file.
 """
 
 from __future__ import annotations
@@ -16,13 +15,13 @@ PICTURE_NAME = "learning-curve.png"
 
 
 class Generation(NamedTuple):
-    """One policy and how it did: one line of curve.csv."""
+    """The statistics of one policy, which make one line of curve.csv."""
 
     generation: int
     steps: int
     """Environment steps in the training episodes."""
     return_mean: float
-    """Mean total reward of the training episodes, then their extremes."""
+    """The mean total reward of the training episodes. Their extremes follow."""
     return_min: float
     return_max: float
     evaluation_mean: float
@@ -37,22 +36,18 @@ def write_csv(curve: Sequence[Generation], directory: Path) -> Path:
     with path.open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file, lineterminator="\n")
         writer.writerow(Generation._fields)
-        # A float is written by repr, which is exact: two equal files are two equal curves.
+        # Floats are written with repr(), which is exact, so equal files mean equal curves.
         writer.writerows(curve)
     return path
 
 
 def draw(curve: Sequence[Generation], directory: Path, *, target: float, title: str) -> Path:
-    """Draw `curve` to learning-curve.png in `directory` and return its path.
+    """Draw a non-empty `curve` to learning-curve.png in `directory`, and return its path.
 
-    Args:
-        curve: at least one generation.
-        directory: an existing directory.
-        target: the mean return that counts as solved, drawn as a line.
-        title: one line above the picture.
+    `target` is the mean return that counts as solved, and is drawn as a line.
     """
-    # Imported here: matplotlib costs half a second, and a run that is interrupted needs none.
-    # Figure without pyplot draws with Agg, with no display and no state left behind.
+    # Import matplotlib late: it takes half a second, and an interrupted run does not need it.
+    # Without pyplot, Figure draws with Agg and needs no display or global state.
     from matplotlib.figure import Figure
     from matplotlib.ticker import MaxNLocator
 
@@ -86,7 +81,7 @@ def draw(curve: Sequence[Generation], directory: Path, *, target: float, title: 
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.set_title(title)
     axes.grid(alpha=0.25)
-    # Below the target line, where a curve that is still rising has nothing to hide.
+    # Put the legend below the target line, where it does not cover a rising curve.
     axes.legend(loc="upper left", bbox_to_anchor=(0.0, 0.9), fontsize="small")
     path = directory / PICTURE_NAME
     figure.savefig(path, dpi=150)

@@ -1,9 +1,8 @@
-"""The policy: a small neural network in numpy, and the gradient that improves it.
+"""The policy: a small neural network in numpy, and its gradient.
 
-What    Pure functions of a flat weight vector: same numbers in, same numbers out, on any worker.
-Never   keeps state, draws a random number without a seed, or calls a multi-threaded BLAS kernel.
-
-The network is 4 observations -> 16 tanh units -> 1 logit, the log-odds of pushing the cart right.
+The network maps 4 observations through 16 tanh units to 1 logit, the log-odds of pushing the cart
+right. All functions are pure and avoid multi-threaded BLAS kernels, so they give the same bits on
+every worker.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ WEIGHTS_LEN = HIDDEN_LEN * (OBSERVATION_LEN + 2) + 1
 
 
 class Layers(NamedTuple):
-    """The weight vector cut into its layers; every field but the last is a view, not a copy."""
+    """The weight vector split into layers. The arrays are views, not copies."""
 
     hidden: Array
     hidden_bias: Array
@@ -32,7 +31,7 @@ class Layers(NamedTuple):
 
 
 def initial_weights(seed: int) -> Array:
-    """Return random weights, float64 of shape (WEIGHTS_LEN,), that are the same for one seed."""
+    """Return seeded random weights, as float64 of shape (WEIGHTS_LEN,)."""
     random = np.random.default_rng(seed)
     hidden = random.normal(0.0, 0.5, HIDDEN_LEN * OBSERVATION_LEN)
     # A small output layer starts the policy near a fair coin, so that it explores both actions.
@@ -41,7 +40,7 @@ def initial_weights(seed: int) -> Array:
 
 
 def layers(weights: Array) -> Layers:
-    """Cut `weights`, shape (WEIGHTS_LEN,), into the network's layers."""
+    """Split `weights`, of shape (WEIGHTS_LEN,), into the network's layers."""
     hidden_end = HIDDEN_LEN * OBSERVATION_LEN
     bias_end = hidden_end + HIDDEN_LEN
     return Layers(
@@ -60,22 +59,22 @@ def right_logit(network: Layers, observation: Array) -> float:
 
 
 def probability(logit: float) -> float:
-    """Return the probability in [0, 1] that belongs to `logit`, without overflow at either end."""
+    """Return the sigmoid of `logit`, computed without overflow."""
     return 0.5 * (1.0 + math.tanh(0.5 * logit))
 
 
 def gradient(weights: Array, observations: Array, actions: Array, advantages: Array) -> Array:
-    """Return the policy gradient, mean over steps of advantage * d log p(action) / d weights.
+    """Return the policy gradient: the mean over steps of advantage * d log p(action) / d weights.
 
     Args:
         weights: float64 of shape (WEIGHTS_LEN,).
-        observations: what was seen, float64 of shape (steps, 4).
-        actions: what was done, float64 of shape (steps,), 0.0 for left and 1.0 for right.
-        advantages: how much better than expected it went, float64 of shape (steps,).
+        observations: float64 of shape (steps, 4).
+        actions: float64 of shape (steps,), 0.0 for left and 1.0 for right.
+        advantages: float64 of shape (steps,).
     """
     network = layers(weights)
-    # einsum rather than @ for everything summed over steps: a BLAS product splits long sums by
-    # its thread count, and then the last bits of the curve would depend on the machine's load.
+    # Sum over steps with einsum instead of @. BLAS splits long sums by its thread count, which
+    # would make the last bits of the curve depend on the machine.
     hidden = np.tanh(np.einsum("so,ho->sh", observations, network.hidden) + network.hidden_bias)
     logits = np.einsum("sh,h->s", hidden, network.output) + network.output_bias
     surprise = (actions - 0.5 * (1.0 + np.tanh(0.5 * logits))) * advantages / len(actions)
@@ -91,5 +90,5 @@ def gradient(weights: Array, observations: Array, actions: Array, advantages: Ar
 
 
 def digest(weights: Array) -> str:
-    """Return 16 hex digits that change when any bit of `weights` does."""
+    """Return a hash of `weights` as 16 hexadecimal digits."""
     return hashlib.sha256(np.ascontiguousarray(weights).tobytes()).hexdigest()[:16]

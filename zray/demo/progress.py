@@ -1,8 +1,4 @@
-"""What the person at the terminal sees while the policy learns.
-
-What    A line per generation, and on a terminal two live bars below the lines.
-Never   decides anything: the curve is the same whoever watches, and also if nobody does.
-"""
+"""The progress display: one line per generation and, on a terminal, two live bars."""
 
 from __future__ import annotations
 
@@ -18,7 +14,7 @@ HEADER = "generation   rollouts: mean (min-max)   evaluation      steps"
 
 
 class Display:
-    """A context manager around one training run."""
+    """A context manager that shows the progress of one training run."""
 
     def __init__(self, console: Console, *, target: float) -> None:
         self._console = console
@@ -60,12 +56,12 @@ class Display:
         )
 
     def rollout_finished(self, steps: int) -> None:
-        """Count one more rollout, of `steps` steps, in whatever order they finish."""
+        """Count a finished rollout that had `steps` steps."""
         self._longest = max(self._longest, steps)
         self._bars.update(self._rollouts, advance=1, note=f"longest {self._longest}")
 
     def evaluated(self, mean: float) -> None:
-        """Move the bar of the goal to `mean`, the generation's evaluation."""
+        """Move the goal bar to the generation's evaluation mean."""
         self._bars.update(self._goal, completed=round(mean))
 
     def end(self, row: Generation) -> None:
@@ -79,5 +75,5 @@ class Display:
 
 
 def _is_live(console: Console) -> bool:
-    # NO_COLOR asks for plain text, and a CI log keeps every redraw of a bar as a line of its own.
+    # NO_COLOR asks for plain text, and a CI log would keep every redraw as a separate line.
     return console.is_terminal and not os.environ.get("NO_COLOR") and not os.environ.get("CI")

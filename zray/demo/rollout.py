@@ -1,7 +1,6 @@
-"""Episodes of CartPole-v1: the tasks that play the policy.
+"""The tasks that play episodes of CartPole-v1.
 
-What    `rollout` plays one training episode; `evaluate` spreads fresh episodes over nested tasks.
-Never   learns anything, and never lets one episode depend on which worker played another.
+An episode depends only on the weights and its seed, not on the worker that plays it.
 """
 
 from __future__ import annotations
@@ -17,9 +16,10 @@ import zray
 from zray.demo.policy import Array, layers, probability, right_logit
 
 CHUNK_LEN = 10
-"""Evaluation episodes per nested task: milliseconds of work, which hides the cost of a task."""
+"""The evaluation episodes per nested task. They take milliseconds, which hides the task overhead.
+"""
 
-# An angle of 0.2 rad already loses the episode; scaled up, it weighs like the other observations.
+# An angle of 0.2 rad already ends the episode, so scale it up to match the other observations.
 OBSERVATION_SCALE = np.array([1.0, 1.0, 5.0, 1.0])
 
 
@@ -37,7 +37,7 @@ def training_seeds(seed: int, generation: int, count: int) -> list[int]:
 
 
 def evaluation_seeds(seed: int, generation: int, count: int) -> list[int]:
-    """Return `count` seeds to evaluate a generation on, which no other episode of the run has."""
+    """Return `count` evaluation seeds for a generation, which no other episode of the run uses."""
     return _episode_seeds(seed, (1, generation), count)
 
 
@@ -48,16 +48,16 @@ def _episode_seeds(seed: int, purpose: tuple[int, int], count: int) -> list[int]
 
 @functools.cache
 def environment() -> Any:
-    """Return this worker's environment, made once: making it costs as much as 30 steps."""
+    """Return this worker's environment. It is cached, because creating one costs 30 steps."""
     return gymnasium.make("CartPole-v1", disable_env_checker=True)
 
 
 def play(weights: Array, seed: int) -> Trajectory:
-    """Play one episode, each action drawn with the probability that the policy gives it.
+    """Play one episode, sampling each action from the policy.
 
     Args:
-        weights: the policy, float64 of shape (WEIGHTS_LEN,).
-        seed: decides the starting state and every draw, and nothing else does.
+        weights: the policy, as float64 of shape (WEIGHTS_LEN,).
+        seed: determines the initial state and all sampled actions.
     """
     env = environment()
     network = layers(weights)
@@ -81,7 +81,7 @@ def play(weights: Array, seed: int) -> Trajectory:
 
 @zray.remote
 def rollout(weights: Array, seed: int) -> Trajectory:
-    """Play one training episode as a task of its own: 10 steps or 500, whatever it comes to."""
+    """Play one training episode as a task. It can take from about 10 to 500 steps."""
     return play(weights, seed)
 
 
@@ -95,7 +95,7 @@ def play_chunk(weights: Array, seeds: Sequence[int]) -> list[float]:
 def evaluate(weights: Array, seeds: Sequence[int]) -> list[float]:
     """Return the total reward of one episode per seed, played by nested tasks.
 
-    While it waits for them this task lends its CPU out, so one CPU is enough for any depth.
+    This task releases its CPU while it waits for them, so one CPU is enough for any nesting depth.
     """
     shared = zray.put(weights)
     chunks = [seeds[start : start + CHUNK_LEN] for start in range(0, len(seeds), CHUNK_LEN)]

@@ -68,7 +68,7 @@ def serve(
     }
     identity = service.offer(value)
     try:
-        ref, route = runtime.actors.create(identity, details, (), {}, keep=())
+        ref, route = runtime.actors.create(identity, details, (), {}, keepalive=())
     except BaseException:
         service.withdraw(identity)
         raise

@@ -1,9 +1,8 @@
-"""What Ray's programs import from ray.experimental.
+"""The parts of ray.experimental that zray supports.
 
-What    tqdm_ray    progress bars of tasks and actors, at the driver
-        state       zray.util.state, by its older name
-        locations   where objects are; both of its functions are here, too
-Never   has what is no more than Ray's: asking for it says what zray has instead.
+locations.py  get_object_locations(), which is also exported here
+state.py      an alias of zray.util.state
+tqdm_ray.py   progress bars for tasks and actors, shown in the driver
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Where objects are, as Ray's programs ask for it.
-
-What    get_object_locations(): the nodes that have the values of refs, and how large these are.
-Never   waits for a value, or has it fetched.
-"""
+"""Looks up the nodes that store an object, without waiting for it or fetching it."""
 
 from __future__ import annotations
 
@@ -21,18 +17,19 @@ _HERE = ("IN_MEMORY", "ON_DISK")
 def get_object_locations(
     obj_refs: Sequence[ObjectRef[Any]], timeout_ms: int = -1
 ) -> dict[ObjectRef[Any], dict[str, Any]]:
-    """Return where the values of refs are.
+    """Return the locations and sizes of objects.
 
     Args:
-        obj_refs: the refs.
-        timeout_ms: how long the nodes may take to answer, 2000 or more; below 0: as long as that.
+        obj_refs: the refs to look up.
+        timeout_ms: the time that nodes have to reply. It must be at least 2000, which a negative
+            value also selects.
 
     Returns:
-        For each ref its ``node_ids``, a list of ids in hex, and its ``object_size`` in bytes: []
-        and None while it is not made.
+        A dict for each ref, with ``node_ids``, a list of hexadecimal ids, and ``object_size`` in
+        bytes. They are [] and None for an object that does not exist yet.
 
     Raises:
-        StateMissingError: a node did not answer in time.
+        StateMissingError: a node did not reply in time.
     """
     runtime = _global_state.runtime()
     timeout = None if timeout_ms < 0 else timeout_ms / 1000
@@ -42,23 +39,23 @@ def get_object_locations(
 def get_local_object_locations(
     obj_refs: Sequence[ObjectRef[Any]],
 ) -> dict[ObjectRef[Any], dict[str, Any]]:
-    """Return what get_object_locations() does."""
+    """Return the same result as get_object_locations()."""
     return get_object_locations(obj_refs)
 
 
 def _location(runtime: Runtime, ref: ObjectRef[Any], timeout: float | None) -> dict[str, Any]:
     with runtime.lock:
-        found = runtime.session.results.get(ref.key, outcome.ELSEWHERE_OUTCOME)
-    if found[0] == outcome.HOLDING:
-        found = outcome.held(found)[1]
-    here = [runtime.connection.node.hex()]
-    if found[0] not in (outcome.STORED, outcome.ELSEWHERE):
-        return {"node_ids": here, "object_size": len(found)}  # It came along with a message.
+        result = runtime.session.results.get(ref.key, outcome.ELSEWHERE_OUTCOME)
+    if result[0] == outcome.HOLDING:
+        result = outcome.held(result)[1]
+    this_node = [runtime.connection.node.hex()]
+    if result[0] not in (outcome.STORED, outcome.ELSEWHERE):
+        return {"node_ids": this_node, "object_size": len(result)}  # The value is inline.
     rows = list_objects(filters=[("object_id", "=", ref.hex())], timeout=timeout)
     nodes = [row.node_id for row in rows if row.state in _HERE]
     size = max((row.size_bytes for row in rows), default=0)
-    if found[0] == outcome.STORED and not nodes:  # This process alone knows of it.
-        nodes, size = here, outcome.stored_location(found)[1]
+    if result[0] == outcome.STORED and not nodes:  # The object is private to this process.
+        nodes, size = this_node, outcome.stored_location(result)[1]
     return {"node_ids": nodes, "object_size": size or None}
 
 

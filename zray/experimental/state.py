@@ -1,8 +1,4 @@
-"""The state API by the name that it had in Ray's older releases.
-
-What    All of zray.util.state, where programs import it from ray.experimental.state.api.
-Never   has anything of its own.
-"""
+"""An alias of zray.util.state, under the import path of older Ray releases."""
 
 from __future__ import annotations
 

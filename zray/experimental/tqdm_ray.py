@@ -1,7 +1,7 @@
-"""tqdm: a progress bar of a task or an actor, shown by the driver with all others.
+"""Progress bars for tasks and actors.
 
-What    tqdm() as in Ray: around an iterable, or moved by update().
-Never   writes to a terminal itself: bars that do so from many processes are a heap of lines.
+A worker sends its bar to the driver, which draws all bars together. Bars that several processes
+drew directly would overwrite each other.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ _FLUSH_S = 0.2
 
 
 class tqdm:
-    """A bar: ``for item in tqdm(items, desc="read"): ...``.
+    """A progress bar, as in ``for item in tqdm(items, desc="read"): ...``.
 
     Args:
-        iterable: whose items are counted; None: call update().
-        desc: what it says before the count.
-        total: how many there will be; None: the length of the iterable, where it has one.
-        unit: what is counted.
-        position: taken for Ray's programs: bars stand in the order they begin.
-        flush_interval_s: seconds between two words to the driver.
+        iterable: the items to count. Without it, call update().
+        desc: the label in front of the count.
+        total: the expected count. The default is the length of the iterable, if it has one.
+        unit: the name of the counted unit.
+        position: ignored. Bars appear in the order in which they start.
+        flush_interval_s: the minimum time between two updates to the driver, in seconds.
     """
 
     def __init__(
@@ -57,8 +57,8 @@ class tqdm:
         if self._iterable is None:
             raise ValueError("tqdm() was given no iterable: call update() instead")
         try:
-            for each in self._iterable:
-                yield each
+            for item in self._iterable:
+                yield item
                 self.update()
         finally:
             self.close()
@@ -70,18 +70,18 @@ class tqdm:
         self.close()
 
     def update(self, n: int = 1) -> None:
-        """Count so many more."""
+        """Advance the bar by ``n``."""
         self.n += n
         if time.monotonic() - self._shown_at > self._flush_s:
             self.refresh()
 
     def set_description(self, desc: str) -> None:
-        """Say something else before the count."""
+        """Change the label in front of the count."""
         self._name = desc
         self.refresh()
 
     def refresh(self) -> None:
-        """Show the bar as it is now."""
+        """Redraw the bar now."""
         self._shown_at = time.monotonic()
         state = {"id": self._id, "name": self._name, "count": self.n, "total": self.total}
         state |= {"unit": self._unit, "closed": self._is_closed}
@@ -91,14 +91,14 @@ class tqdm:
             bars.changed(state)
 
     def close(self) -> None:
-        """The bar has ended; nothing happens where it has before."""
+        """Finish the bar. Further calls do nothing."""
         if not self._is_closed:
             self._is_closed = True
             self.refresh()
 
 
 def safe_print(*args: Any, **kwargs: Any) -> None:
-    """Do as print() does: bars make way for whole lines."""
+    """Call print(). zray's bars need no special handling of other output."""
     print(*args, **kwargs)
 
 

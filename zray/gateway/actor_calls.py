@@ -86,7 +86,7 @@ class ActorCalls:
                 method._call_name,
                 returns,
                 data,
-                keep=method._ref,
+                keepalive=method._ref,
                 retries=method._retries,
             )
         except errors.ZrayError as error:

@@ -24,15 +24,15 @@ The solution
 ------------
 For interrupts, three rules:
 
-- Steps that must happen together are written as functions implemented in C and run by at_once()
+- Steps that must happen together are written as functions implemented in C and run by atomically()
   (atomic.py), with no bytecode between them. A message leaves its queue in the step that sends it.
 - Longer updates can be repeated. The code writes the new state first and removes the pending item
   last. If an exception leaves the session's lock, the lock calls the session's repair method before
   any other thread can enter (locks.py).
 - An interrupt can arrive between acquire() and the `try` that releases the lock. Every lock
   therefore knows its owner, and every entry point calls Connection.after_interrupt() when an
-  exception leaves it (the decorator `whole`). That releases what the thread still holds and wakes
-  the I/O thread, which completes the operation.
+  exception leaves it (the decorator `interrupt_safe`). That releases what the thread still holds
+  and wakes the I/O thread, which completes the operation.
 
 For re-entry, two:
 

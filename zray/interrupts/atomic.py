@@ -1,11 +1,6 @@
-"""Steps that no exception can split.
+"""Runs several steps with no bytecode between them, so that no interrupt can separate them.
 
-What    Ctrl-C, the handler of a signal, a time limit or a debugger's hook may raise between any two
-        bytecodes of whoever calls zray. at_once() runs several functions of C with no bytecode
-        between them: a message leaves a queue in the step that sends it, and is neither lost nor
-        sent twice. What is done in steps of Python is written to be begun again: the new state
-        first, and the note that it is to come last.
-Never   takes a function written in Python: it would be interrupted like any other.
+Every step must be a function implemented in C. The package's docstring explains the design.
 """
 
 from collections import deque
@@ -17,25 +12,24 @@ T = TypeVar("T")
 
 run_all = deque[object](maxlen=0).extend
 called: Any = call
-"""run_all(map(called, functions, arguments)) is at_once() for functions of one argument, at half
-its cost: for what is in the way of each call."""
+"""run_all(map(called, functions, arguments)) is atomically() for functions of one argument. It
+costs half as much, and is used on hot paths."""
 
 
 def at_once(*steps: Callable[[], object]) -> None:
-    """Call functions of C one after the other. One that raises ends it: let that be the first."""
+    """Call C functions in order. An exception skips the rest, so put a step that can fail first."""
     run_all(map(called, steps))
 
 
 def move(source: deque[T], target: deque[T]) -> None:
-    """Move the first of one queue to the end of another."""
+    """Atomically move the first item of one queue to the end of another."""
     target.extend(map(call, (source.popleft,)))
 
 
 def succeeds(attempt: Callable[[], object]) -> bool:
-    """Whether what has just raised does not do it again.
+    """Retry an operation that has just raised, and return whether it succeeds.
 
-    Then the exception was none of its own, but one from outside, which is meant for
-    the program: a time limit's, say.
+    If it does, the first exception was an interrupt, such as a time limit, and must propagate.
     """
     try:
         attempt()

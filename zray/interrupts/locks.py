@@ -1,8 +1,4 @@
-"""Locks that outlive the call that took them.
-
-An asynchronous exception (atomic.py) may leave a lock held. OwnLock knows its thread, so the
-client's after_interrupt() can release it. StateLock also repairs the state that it guards.
-"""
+"""Locks that can be recovered after an interrupt. The package's docstring explains the design."""
 
 from __future__ import annotations
 
@@ -40,7 +36,7 @@ S = TypeVar("S", bound=_CanBePutRight)
 
 
 class OwnLock(_RLock):
-    """A lock that the thread that holds it may take again."""
+    """A reentrant lock that its owner can release completely after an interrupt."""
 
     if sys.version_info >= (3, 14):
 
@@ -57,11 +53,11 @@ class OwnLock(_RLock):
 
     @property
     def is_mine(self) -> bool:
-        """Whether the calling thread holds it."""
+        """Whether the calling thread holds the lock."""
         return self._is_owned()
 
     def locked(self) -> bool:
-        """Whether any thread holds it."""
+        """Return whether any thread holds the lock."""
         if self._is_owned():
             return True
         if self.acquire(False):
@@ -70,16 +66,16 @@ class OwnLock(_RLock):
         return True
 
     def let_go(self) -> None:
-        """Release it as often as the calling thread has taken it."""
+        """Release the lock as often as the calling thread has acquired it."""
         while self._is_owned():
             self.release()
 
 
 class StateLock(OwnLock):
-    """A lock whose holder is followed by nobody before its work is whole."""
+    """A lock that repairs the state it guards if an exception leaves its `with` block."""
 
     mend: Callable[[], None]
-    """Set by the owner: completes what an exception has left half done."""
+    """Completes a half-finished update. The lock's creator sets it."""
 
     def __exit__(
         self,
@@ -87,15 +83,13 @@ class StateLock(OwnLock):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Release it, after mending where an exception leaves the block."""
         if kind is not None:
             self.mend()
         self.release()
 
 
 def whole(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], R]:
-    """Have after_interrupt() called where an exception ends a method: see
-    Client.after_interrupt()."""
+    """Decorate a method so that self.after_interrupt() runs if an exception leaves it."""
 
     @functools.wraps(method)
     def call(self: S, *args: P.args, **kwargs: P.kwargs) -> R:

@@ -1,27 +1,26 @@
-"""What is built on tasks and actors: pools, queues, waiting, serializers.
+"""Utilities built on tasks and actors. Each module is imported on first use.
 
-What    actor_pool       ActorPool: spread calls over a few actors
-        queue            Queue: a first-in-first-out queue in an actor
-        multiprocessing  Pool: multiprocessing.Pool on actors
-        executor         Executor: concurrent.futures.Executor on tasks
-        joblib           register(): joblib, and so scikit-learn, on tasks
-        joblib_batch     how a batch of joblib's calls is pickled: memmaps and large arrays
-        collective/      allreduce() and the others, between actors
-        gymnasium        VectorEnv: Gymnasium's environments in actors
-        completion       as_completed and map_unordered: results in the order they come
-        naming           list_named_actors
-        state            what the cluster has, and why something waits: list, get, summarize, why
-        explanations     why something waits, as text
-        state_rows       what those return
-        kv               the key-value table of the GCS
-        placement_group  resources reserved on several nodes, all or none
-        debug            log_once()
-        check_serialize  inspect_serializability() where Ray's programs import it from
-        serialization    register_serializer() likewise
-        metrics          Counter, Gauge, Histogram: figures of your own, for Prometheus
-        annotations      marks of who may call what, for libraries
-        scheduling_strategies  which node a task or an actor goes to
-Never   imports any of it before it is used.
+actor_pool.py             ActorPool, which distributes calls over a set of actors
+queue.py                  Queue, a FIFO queue shared between processes
+completion.py             as_completed() and map_unordered()
+executor.py               a concurrent.futures.Executor that runs tasks
+multiprocessing.py        a multiprocessing.Pool that runs actors
+joblib.py                 a backend for joblib, and thus for scikit-learn
+joblib_batch.py           pickles joblib's batches, with memmaps and large arrays
+gymnasium.py              a Gymnasium vector environment that runs in actors
+collective/               allreduce() and other collective operations
+placement_group.py        atomic reservations of resources across nodes
+scheduling_strategies.py  the values of the scheduling_strategy option
+naming.py                 list_named_actors()
+kv.py                     the key-value store of the GCS
+state.py                  the state API: list, get, summarize and why()
+state_rows.py             the result types of the state API
+explanations.py           the result type of why()
+metrics.py                application metrics for Prometheus
+debug.py                  log_once()
+annotations.py            API stability decorators for libraries
+check_serialize.py        re-exports inspect_serializability() under Ray's path
+serialization.py          re-exports register_serializer() under Ray's path
 """
 
 from __future__ import annotations
@@ -69,7 +68,7 @@ _NOT_HERE = {
     "client": "zray.init('zray://HOST:PORT') connects from another machine",
     "connect": "zray.init('zray://HOST:PORT') connects from another machine",
     "disconnect": "zray.shutdown() ends the session",
-    "actor_group": "a list of actors does, with zray.get([actor.f.remote() for actor in actors])",
+    "actor_group": "use a list of actors, with zray.get([actor.f.remote() for actor in actors])",
     "pdb": "breakpoint() in a task opens a debugger: see `zray-node debug`",
     "tpu": "zray knows no TPUs: use labels or resources",
     "rpdb": "`zray-node replay` steps through an actor's calls; zray.util.why() says what waits",
@@ -78,7 +77,7 @@ _NOT_HERE = {
     **dict.fromkeys(("dask", "spark"), "zray is the core only"),
 }
 
-# What `from __future__` has bound is no module of this package, which has one of the same name.
+# Unbind the __future__ feature, which would shadow the module zray.util.annotations.
 del annotations
 
 __all__ = [
@@ -101,9 +100,9 @@ __all__ = [
 
 def __getattr__(name: str) -> Any:
     """Import a public name, or a module of this package, when it is first used."""
-    home = _HOME.get(name)
-    if home is not None:
-        value = globals()[name] = getattr(importlib.import_module(home), name)
+    module_name = _HOME.get(name)
+    if module_name is not None:
+        value = globals()[name] = getattr(importlib.import_module(module_name), name)
         return value
     if name in _NOT_HERE:
         raise AttributeError(f"zray.util has no {name}: {_NOT_HERE[name]}")

@@ -1,8 +1,4 @@
-"""ActorPool: calls spread over a few actors, each busy with one at a time.
-
-What    submit and get_next[_unordered], map and map_unordered, push and pop_idle, as in Ray.
-Never   makes or ends an actor: the pool is given its actors.
-"""
+"""ActorPool: distributes calls over a set of actors, one call per actor at a time."""
 
 from __future__ import annotations
 
@@ -15,87 +11,89 @@ from zray.actor import ActorHandle
 from zray.refs import ObjectRef
 
 Call = Callable[[Any, Any], Any]
-"""Returns a ref, or of a method with several returns the list of its refs."""
+"""Takes an actor and a value, and returns a ref, or a list of refs for several returns."""
 
 
 class ActorPool:
-    """A pool of actors.
+    """A pool that runs each call on the next idle actor.
 
     An actor leaves the pool when a call to it fails with ActorDiedError. That call is not repeated,
     because it may have run. When the last actor has died, each waiting call fails with
     ActorDiedError until push() adds an actor.
 
     Args:
-        actors: handles, of any classes that have the methods called.
+        actors: handles to existing actors. They may be of different classes.
     """
 
     def __init__(self, actors: Iterable[Any]) -> None:
         self._idle: deque[Any] = deque(actors)
         self._waiting: deque[tuple[Call, Any]] = deque()
         self._busy: dict[ObjectRef[Any], tuple[int, Any, Any]] = {}
-        """Number, actor, and what its call returned, by the first ref of that."""
+        """The index, actor and returned refs of each running call, by its first ref."""
         self._by_index: dict[int, ObjectRef[Any]] = {}
         self._next_submitted = 0
         self._next_returned = 0
         self._last_death: errors.ActorDiedError | None = None
-        """The death that has emptied the pool."""
+        """The error of the actor whose death emptied the pool."""
 
-    # -- one by one ----------------------------------------------------------------------------
+    # -- single calls ----------------------------------------------------------------------------
 
     def submit(self, fn: Call, value: Any) -> None:
-        """Call fn(actor, value) on an idle actor, or as soon as one is idle.
+        """Call ``fn(actor, value)`` with an idle actor, or queue the call until one is idle.
 
         Args:
-            fn: returns a ref, such as ``lambda actor, value: actor.double.remote(value)``.
-            value: its second argument.
+            fn: a function that returns a ref, such as ``lambda actor, value:
+                actor.double.remote(value)``.
+            value: the second argument of ``fn``.
         """
         if not self._idle:
             self._waiting.append((fn, value))
             return
         actor = self._idle.popleft()
         try:
-            made = fn(actor, value)
-            # All returns of a call come together: the first one stands for them.
-            ref = made[0] if isinstance(made, list) and made else made
+            returned = fn(actor, value)
+            # All returns of a call arrive together, so it is enough to wait for the first.
+            ref = returned[0] if isinstance(returned, list) and returned else returned
             if not isinstance(ref, ObjectRef):
                 raise TypeError(
-                    f"the function given to an ActorPool returned {made!r}, not an"
+                    f"the function given to an ActorPool returned {returned!r}, not an"
                     " ObjectRef: let it return actor.method.remote(value)"
                 )
         except BaseException:
             self._idle.append(actor)
             raise
-        self._busy[ref] = (self._next_submitted, actor, made)
+        self._busy[ref] = (self._next_submitted, actor, returned)
         self._by_index[self._next_submitted] = ref
         self._next_submitted += 1
 
     def has_next(self) -> bool:
-        """Return whether a result has not been taken yet."""
+        """Return whether any submitted call has a result that has not been retrieved."""
         return bool(self._busy or self._waiting)
 
     def get_next(self, timeout: float | None = None, ignore_if_timedout: bool = False) -> Any:
-        """Return the next result in the order of submit().
+        """Return the next result in order of submission.
+
+        If the call failed, its error is raised, and its actor is still available for other calls.
 
         Args:
-            timeout: seconds to wait at most; None waits for ever.
-            ignore_if_timedout: leave out a result that is late, and free its actor.
+            timeout: the maximum time to wait, in seconds. None waits forever.
+            ignore_if_timedout: if true, a timeout also discards the result and frees its actor.
 
         Raises:
-            StopIteration: nothing is under way.
-            GetTimeoutError: (a TimeoutError) the result is not there in time.
-            The error of the call; its actor is free for the next one all the same.
+            StopIteration: no call is pending.
+            GetTimeoutError: the timeout expired. It is also a TimeoutError.
         """
         ref = self._next_in_order()
-        late = not api.wait([ref], timeout=timeout)[0]
-        if late and not ignore_if_timedout:
+        timed_out = not api.wait([ref], timeout=timeout)[0]
+        if timed_out and not ignore_if_timedout:
             raise errors.GetTimeoutError(f"no result within {timeout} s", timeout_s=timeout or 0)
         self._next_returned += 1
-        made = self._done(ref)
-        if late:
+        returned = self._done(ref)
+        if timed_out:
             raise errors.GetTimeoutError(
                 f"no result within {timeout} s; it is left out", timeout_s=timeout or 0
             )
-        return api.get(made)
+        return api.get(returned)
 
     def _next_in_order(self) -> ObjectRef[Any]:
         if not self.has_next():
@@ -103,7 +101,7 @@ class ActorPool:
         while self._next_returned not in self._by_index:
             if self._next_returned >= self._next_submitted:
                 raise self._without_actors()
-            self._next_returned += 1  # Taken by get_next_unordered.
+            self._next_returned += 1  # get_next_unordered() has returned this one.
         return self._by_index[self._next_returned]
 
     def _without_actors(self) -> errors.ZrayError:
@@ -113,7 +111,7 @@ class ActorPool:
             return errors.OptionError(
                 "every actor was taken out of this pool and calls wait: push() one", option="actors"
             )
-        self._waiting.popleft()  # A loop over has_next() has to end.
+        self._waiting.popleft()  # Consume the call, so that a loop over has_next() ends.
         return errors.ActorDiedError(
             f"this call did not run, because the last actor of its pool has died: push() a new one"
             f" and submit the call again. {death}",
@@ -126,15 +124,16 @@ class ActorPool:
         return api.get(self._done(ref))
 
     def _raised(self) -> None:
-        """An error ends a map, and stands for those of the calls that are under way."""
+        """Mark the errors of the running calls as retrieved, because another error ends the map."""
         _global_state.runtime().getter.heard_for(self._busy)
 
     def get_next_unordered(
         self, timeout: float | None = None, ignore_if_timedout: bool = False
     ) -> Any:
-        """Return whichever result comes first. Arguments and errors as get_next().
+        """Return the first result that becomes available.
 
-        With ``ignore_if_timedout`` a late result is that of the oldest call.
+        The arguments and errors are those of get_next(). With ``ignore_if_timedout``, a timeout
+        discards the oldest call.
         """
         if not self.has_next():
             raise StopIteration("no more results to get")
@@ -148,28 +147,28 @@ class ActorPool:
         return api.get(self._done(ready[0]))
 
     def _done(self, ref: ObjectRef[Any]) -> Any:
-        """Give its actor the next call; returns what the call had returned, to get."""
-        index, actor, made = self._busy.pop(ref)
+        """Give a finished call's actor its next call, and return the finished call's refs."""
+        index, actor, returned = self._busy.pop(ref)
         del self._by_index[index]
         death = _death_of(actor, ref)
         if death is None:
             self._return(actor)
         elif not self._idle and not self._busy:
             self._last_death = death
-        return made
+        return returned
 
     def _return(self, actor: Any) -> None:
         self._idle.append(actor)
         if self._waiting:
             self.submit(*self._waiting.popleft())
 
-    # -- many ----------------------------------------------------------------------------------
+    # -- maps ------------------------------------------------------------------------------------
 
     def map(self, fn: Call, values: Iterable[Any]) -> Iterator[Any]:
-        """Yield the results of fn(actor, value) for each value, in order.
+        """Return an iterator over the results of ``fn(actor, value)`` for each value, in order.
 
-        All calls are submitted at once; results of earlier submits are dropped. Raises as soon as
-        a call has failed, also while an earlier one is waited for.
+        All calls are submitted immediately, and pending results of earlier calls are discarded. The
+        iterator raises as soon as any call fails, even while it waits for an earlier one.
         """
         self._drain()
         for value in values:
@@ -177,7 +176,7 @@ class ActorPool:
         return self._results(self._next_or_error)
 
     def map_unordered(self, fn: Call, values: Iterable[Any]) -> Iterator[Any]:
-        """Yield the results of fn(actor, value) for each value, as they come."""
+        """Like map(), but yield the results in order of completion."""
         self._drain()
         for value in values:
             self.submit(fn, value)
@@ -193,35 +192,34 @@ class ActorPool:
             yield value
 
     def _drain(self) -> None:
-        """Leave out what was submitted before, and wait for none of it: it may take long."""
+        """Discard earlier calls without waiting for them, which could take a long time."""
         while self._busy:
             self._done(next(iter(self._busy)))
         if self._last_death is not None:
             self._waiting.clear()
 
-    # -- members -------------------------------------------------------------------------------
+    # -- membership ------------------------------------------------------------------------------
 
     def has_free(self) -> bool:
-        """Return whether an actor is idle and nothing waits for one."""
+        """Return whether an actor is idle and no call is queued."""
         return bool(self._idle) and not self._waiting
 
     def pop_idle(self) -> Any:
-        """Take an idle actor out of the pool and return it; None where all are busy."""
+        """Remove an idle actor from the pool and return it, or return None if all are busy."""
         return self._idle.popleft() if self.has_free() else None
 
     def push(self, actor: Any) -> None:
-        """Add an actor.
-
-        Raises ValueError where it is in the pool already.
-        """
-        if actor in self._idle or any(actor == busy for _index, busy, _made in self._busy.values()):
+        """Add an actor to the pool. Raise ValueError if it is already a member."""
+        if actor in self._idle or any(
+            actor == busy for _index, busy, _returned in self._busy.values()
+        ):
             raise ValueError("this actor is in the pool already")
         self._last_death = None
         self._return(actor)
 
 
 def _death_of(actor: Any, ref: ObjectRef[Any]) -> errors.ActorDiedError | None:
-    """Return the error of a call if it shows that this actor is dead for good."""
+    """Return the error of a call if it shows that this actor is permanently dead."""
     error = ref.exception() if ref.client.waiter.has_error(ref.key) else None
     if not isinstance(error, errors.ActorDiedError):
         return None

@@ -1,7 +1,6 @@
-"""PublicAPI and the like, with which libraries for Ray mark what is whose.
+"""Ray's API stability decorators, for libraries that use them.
 
-What    Decorators that say in the docstring how long something stays; Deprecated also warns.
-Never   changes what it decorates.
+Each decorator appends a note to the docstring. Only Deprecated can change behavior, by warning.
 """
 
 from __future__ import annotations
@@ -16,60 +15,60 @@ T = TypeVar("T")
 
 
 class RayDeprecationWarning(DeprecationWarning):
-    """Something that is used will be gone in a later release of who has marked it."""
+    """The warning for the use of an API that is marked with Deprecated(warning=True)."""
 
 
 def PublicAPI(*args: Any, stability: str = "stable", api_group: str = "Others") -> Any:
-    """Mark what users may call: ``@PublicAPI`` or ``@PublicAPI(stability="beta")``."""
+    """Mark an API as public: ``@PublicAPI`` or ``@PublicAPI(stability="beta")``."""
     del api_group
     if stability not in ("stable", "beta", "alpha"):
-        raise ValueError(f"stability={stability!r}: it is 'stable', 'beta' or 'alpha'")
+        raise ValueError(f"stability={stability!r}: it must be 'stable', 'beta' or 'alpha'")
     note = "" if stability == "stable" else f"PublicAPI ({stability}): may change."
     return _decorator(args, note)
 
 
 def DeveloperAPI(*args: Any) -> Any:
-    """Mark what those who write libraries may call."""
+    """Mark an API as intended for library authors."""
     return _decorator(args, "DeveloperAPI: may change between minor releases.")
 
 
 def Deprecated(*args: Any, message: str = "", warning: bool = False) -> Any:
-    """Mark what will be gone; with ``warning`` each call says so."""
+    """Mark an API as deprecated. With ``warning=True``, each call issues a warning."""
     note = f"Deprecated: {message}" if message else "Deprecated."
 
-    def mark(made: T) -> T:
-        _note(made, note)
-        return _warning(made, message) if warning else made
+    def mark(target: T) -> T:
+        _note(target, note)
+        return _warning(target, message) if warning else target
 
     return mark(args[0]) if args else mark
 
 
 def _decorator(args: tuple[Any, ...], note: str) -> Any:
-    def mark(made: T) -> T:
-        return _note(made, note)
+    def mark(target: T) -> T:
+        return _note(target, note)
 
     return mark(args[0]) if args else mark
 
 
-def _note(made: T, note: str) -> T:
+def _note(target: T, note: str) -> T:
     if note:
-        made.__doc__ = f"{inspect.cleandoc(made.__doc__ or '')}\n\n{note}".strip()
-    return made
+        target.__doc__ = f"{inspect.cleandoc(target.__doc__ or '')}\n\n{note}".strip()
+    return target
 
 
-def _warning(made: Any, message: str) -> Any:
-    text = f"{made.__qualname__} will be gone in a later release. {message}".strip()
-    function: Callable[..., Any] = made.__init__ if inspect.isclass(made) else made
+def _warning(target: Any, message: str) -> Any:
+    text = f"{target.__qualname__} will be removed in a later release. {message}".strip()
+    function: Callable[..., Any] = target.__init__ if inspect.isclass(target) else target
 
     @functools.wraps(function)
     def warned(*args: Any, **kwargs: Any) -> Any:
         warnings.warn(text, RayDeprecationWarning, stacklevel=2)
         return function(*args, **kwargs)
 
-    if not inspect.isclass(made):
+    if not inspect.isclass(target):
         return warned
-    setattr(made, "__init__", warned)  # noqa: B010 - a checker takes it for a mistake.
-    return made
+    setattr(target, "__init__", warned)  # noqa: B010 - a checker takes it for a mistake.
+    return target
 
 
 __all__ = ["Deprecated", "DeveloperAPI", "PublicAPI", "RayDeprecationWarning"]

@@ -1,8 +1,4 @@
-"""inspect_serializability() where Ray's programs import it from.
-
-What    The function of zray/serialization/inspect.py.
-Never   has anything of its own.
-"""
+"""Re-exports inspect_serializability() under Ray's import path."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Results in the order they come.
-
-What    as_completed() over refs, map_unordered() over items with a bounded number under way.
-Never   holds a ref longer than it takes to yield its value.
-"""
+"""Iterators over results in order of completion. They drop each ref once it is yielded."""
 
 from __future__ import annotations
 
@@ -27,15 +23,18 @@ def as_completed(
     yield_obj_refs: bool = False,
     timeout: float | None = None,
 ) -> Iterator[Any]:
-    """Yield the values of refs as they arrive, whatever their order.
+    """Yield the values of refs in order of completion.
+
+    A failed task raises its error when its turn comes.
 
     Args:
-        refs: distinct refs.
-        chunk_size: how many to take at once where that many are there.
-        yield_obj_refs: yield the refs, each ready, in place of the values.
-        timeout: seconds from now in which all must have come; None waits for ever.
+        refs: distinct ObjectRefs.
+        chunk_size: the maximum number of ready refs to collect at a time.
+        yield_obj_refs: if true, yield the ready refs instead of their values.
+        timeout: the time limit for all refs, in seconds from this call. None waits forever.
 
-    Raises what the task raised, at its turn, and GetTimeoutError.
+    Raises:
+        GetTimeoutError: the timeout expired.
     """
     _check_positive(chunk_size, "chunk_size")
     timeout_s = seconds(timeout)
@@ -47,22 +46,24 @@ def _completed(
     refs: list[ObjectRef[Any]], chunk_size: int, yield_obj_refs: bool, deadline: float | None
 ) -> Iterator[Any]:
     api.check_refs(refs, "util.as_completed")
-    under_way = Arrivals(_global_state.runtime())
+    pending = Arrivals(_global_state.runtime())
     count = len(refs)
     try:
-        under_way.add(refs)
+        pending.add(refs)
         refs.clear()
-        while under_way:
-            left = None if deadline is None else max(0.0, deadline - time.monotonic())
-            ready = under_way.take(chunk_size, left)
+        while pending:
+            left_s = None if deadline is None else max(0.0, deadline - time.monotonic())
+            ready = pending.take(chunk_size, left_s)
             if not ready:
-                raise errors.GetTimeoutError(f"{len(under_way)} of {count} refs are late")
-            yield from _each(ready, under_way, yield_obj_refs)
+                raise errors.GetTimeoutError(
+                    f"{len(pending)} of {count} refs are not ready in time"
+                )
+            yield from _each(ready, pending, yield_obj_refs)
     finally:
-        under_way.close()
+        pending.close()
 
 
-def _each(ready: list[ObjectRef[Any]], under_way: Arrivals, yield_obj_refs: bool) -> Iterator[Any]:
+def _each(ready: list[ObjectRef[Any]], pending: Arrivals, yield_obj_refs: bool) -> Iterator[Any]:
     ready.reverse()
     while ready:
         ref = ready.pop()
@@ -72,7 +73,7 @@ def _each(ready: list[ObjectRef[Any]], under_way: Arrivals, yield_obj_refs: bool
         try:
             value = api.get(ref)
         except BaseException:
-            under_way.end_with_error(ready)
+            pending.end_with_error(ready)
             raise
         del ref
         yield value
@@ -86,14 +87,14 @@ def map_unordered(
     chunk_size: int = 10,
     yield_obj_refs: bool = False,
 ) -> Iterator[Any]:
-    """Call a remote function for each item; yield results as they arrive.
+    """Call a remote function for each item, and yield the results in order of completion.
 
     Args:
-        fn: the remote function; gets an item as its only argument.
-        items: taken one by one, as results make room: it may be endless.
-        backpressure_size: tasks under way at most; None: all items at once.
-        chunk_size: how many results to take at once where that many are there.
-        yield_obj_refs: yield the refs, each ready, in place of the values.
+        fn: a remote function that takes an item as its only argument.
+        items: an iterable, which is read lazily and may be infinite.
+        backpressure_size: the maximum number of tasks in flight. None submits all items at once.
+        chunk_size: the maximum number of ready results to collect at a time.
+        yield_obj_refs: if true, yield the ready refs instead of their values.
     """
     _check_positive(chunk_size, "chunk_size")
     if backpressure_size is not None:
@@ -114,17 +115,17 @@ def _unordered(
     chunk_size: int,
     yield_obj_refs: bool,
 ) -> Iterator[Any]:
-    under_way = Arrivals(_global_state.runtime())
+    pending = Arrivals(_global_state.runtime())
     try:
-        under_way.add([fn.remote(item) for item in islice(items, limit)])
-        while under_way:
-            ready = under_way.take(chunk_size)
-            under_way.add([fn.remote(item) for item in islice(items, len(ready))])
-            yield from _each(ready, under_way, yield_obj_refs)
+        pending.add([fn.remote(item) for item in islice(items, limit)])
+        while pending:
+            ready = pending.take(chunk_size)
+            pending.add([fn.remote(item) for item in islice(items, len(ready))])
+            yield from _each(ready, pending, yield_obj_refs)
     finally:
-        under_way.close()
+        pending.close()
 
 
 def _check_positive(number: Any, name: str) -> None:
     if isinstance(number, bool) or not isinstance(number, int) or number < 1:
-        raise ValueError(f"{name}={number!r}: it is 1 or more")
+        raise ValueError(f"{name}={number!r}: it must be 1 or more")

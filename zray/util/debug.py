@@ -1,8 +1,4 @@
-"""log_once(): what is said once although code comes by a thousand times.
-
-What    As Ray's libraries use it.
-Never   says anything itself.
-"""
+"""log_once(), which Ray's libraries use to rate-limit their log messages."""
 
 from __future__ import annotations
 
@@ -14,7 +10,7 @@ _is_off = False
 
 
 def log_once(key: str) -> bool:
-    """Return True at the first call with this key, and False later."""
+    """Return True the first time that it is called with this key, and False afterwards."""
     now = time.monotonic()
     if _is_off or now - _said.get(key, float("-inf")) < _again_after_s:
         return False
@@ -23,13 +19,13 @@ def log_once(key: str) -> bool:
 
 
 def disable_log_once_globally() -> None:
-    """Return False from now on."""
+    """Make log_once() always return False in this process."""
     global _is_off
     _is_off = True
 
 
 def enable_periodic_logging() -> None:
-    """Return True once a minute for each key."""
+    """Make log_once() return True once a minute for each key."""
     global _again_after_s
     _again_after_s = 60.0
 

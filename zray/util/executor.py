@@ -1,9 +1,7 @@
-"""Executor: concurrent.futures.Executor whose calls are tasks, on any node.
+"""A concurrent.futures.Executor that runs its calls as tasks on the cluster.
 
-What    Executor, for code that takes an executor of the standard library: asyncio, Dask, tools that
-        map over files. A call is handed to the nodes when there is room for it, and can be
-        cancelled until then. _Ahead says how much room there is.
-Never   runs a call in this process, or takes back one that may have begun.
+The executor queues calls locally and submits only a window of them as tasks. A future can be
+cancelled until its call has been submitted.
 """
 
 from __future__ import annotations
@@ -34,17 +32,20 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _IDLE_S = 0.05
-"""A thread without work ends after so long: a program that forgets shutdown() ends as soon."""
+"""The idle time after which the thread exits, so that a missing shutdown() delays nothing."""
 _LOOK_S = 1.0
-"""While calls wait, the cluster may have grown: how often to ask."""
+"""The interval at which to check whether the cluster has grown, while calls are queued."""
 _NAMES_MAX = 256
 _TAKEN_MAX = 256
-"""Results taken in at once, before more calls are handed out."""
+"""The maximum number of results to collect before submitting more calls."""
 _REFUSED = {
-    "initializer": "the workers serve others as well: pass what it makes as an argument, or a ref"
-    " of it; zray.util.multiprocessing.Pool has workers of its own, and an initializer",
+    "initializer": (
+        "workers are shared with other tasks: pass the initializer's result as an argument or"
+        " a ref, or use zray.util.multiprocessing.Pool, which has its own workers and an"
+        " initializer"
+    ),
     "mp_context": "zray starts its workers in its own way",
-    "max_tasks_per_child": "name max_calls=, which counts the calls of one function",
+    "max_tasks_per_child": "use max_calls=, which counts the calls of one function",
     "thread_name_prefix": "calls run in processes",
     "num_returns": "a future has one result",
 }
@@ -52,26 +53,26 @@ _REFUSED["initargs"] = _REFUSED["initializer"]
 
 
 class _Ahead:
-    """How many calls may be with the nodes: twice as many as can run, more where they are quick.
+    """An adaptive limit on the number of submitted calls.
 
-    What waits there costs no way to and fro when a worker is free, but can't be cancelled any
-    more. So it is as much as ends within some milliseconds.
+    A submitted call saves a round trip when a worker becomes free, but can no longer be cancelled.
+    The window is therefore twice the number of slots, and grows while it completes within QUICK_S.
 
     Args:
-        places: how many can run at once.
+        slots: the number of calls that can run concurrently.
     """
 
     QUICK_S = 0.02
     COUNT_MAX = 4096
 
-    def __init__(self, places: int) -> None:
-        self.places = places
-        self.count = min(2 * places, self.COUNT_MAX)
+    def __init__(self, slots: int) -> None:
+        self.places = slots
+        self.count = min(2 * slots, self.COUNT_MAX)
         self._left = self.count
         self._since = 0.0
 
     def ended(self, count: int, now: float) -> None:
-        """So many calls have ended: when as many have as there was room for, judge the time."""
+        """Count finished calls. After a full window, resize it by the time that it took."""
         self._left -= count
         if self._left > 0:
             return
@@ -89,11 +90,11 @@ class _BrokenWorkerError(errors.WorkerCrashedError, BrokenProcessPool):
 
 
 class _ExitError(Exception):
-    """Carries a SystemExit to the future. Raised as it is, it would end the worker."""
+    """Carries a SystemExit to the future. Raising that directly would end the worker."""
 
 
 class _Future(RefFuture[T]):
-    """A future with the errors that a future of ProcessPoolExecutor has."""
+    """A future that raises the same errors as one of ProcessPoolExecutor."""
 
     def set_exception(self, exception: BaseException | None) -> None:
         if isinstance(exception, _ExitError):
@@ -110,7 +111,7 @@ class _Future(RefFuture[T]):
 
 
 class _Call:
-    """One that has not been handed to the nodes."""
+    """A call that has not been submitted yet."""
 
     __slots__ = ("args", "function", "future", "kwargs")
 
@@ -124,10 +125,10 @@ class _Call:
 
 
 def places_for(request: Mapping[str, int]) -> int:
-    """Return how many tasks all nodes together can run at once.
+    """Return the number of tasks that the cluster can run concurrently.
 
     Args:
-        request: what each of them holds, as TaskOptions.resource_request() has it.
+        request: the resources of one task, from TaskOptions.resource_request().
     """
     totals = cluster_resources()
     fits = [int(totals.get(name, 0) * RESOURCE_UNITS // amount) for name, amount in request.items()]
@@ -142,26 +143,29 @@ def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _call_each(function: Callable[..., Any], width: int, /, *args: Any) -> list[Any]:
-    """Call it with so many arguments at a time. In a list of them refs would stay refs."""
-    return [function(*args[at : at + width]) for at in range(0, len(args), width)]
+    """Call a function with `width` arguments at a time. Refs in a nested list would not resolve."""
+    return [function(*args[start : start + width]) for start in range(0, len(args), width)]
 
 
 class Executor(concurrent.futures.Executor):
-    """Runs calls as tasks, on all nodes.
+    """An executor that runs calls as tasks on all nodes of the cluster.
 
-    Calls and results are pickled, as with ProcessPoolExecutor, but functions may be any, lambdas
-    and those of __main__ too. An ObjectRef among the arguments arrives as its value, so that an
-    array which many calls take is sent once: ``executor.submit(f, zray.put(array))``.
+    Calls and results are pickled, as with ProcessPoolExecutor, but lambdas and functions of
+    __main__ work too. An ObjectRef argument is replaced by its value, so an array that many calls
+    need can be sent once: ``executor.submit(f, zray.put(array))``.
 
-    A call runs once, unless max_retries or retry_exceptions is given. If its worker dies, its
-    future has a WorkerCrashedError that is also a BrokenProcessPool; the other calls go on.
+    A call runs at most once, unless max_retries or retry_exceptions is set. If its worker dies, its
+    future gets a WorkerCrashedError that is also a BrokenProcessPool. Other calls are not affected.
 
     Args:
-        max_workers: calls that run at once, at most; None: as many as the cluster has room for.
-            Where that grows meanwhile, more may run for a moment: name resources= to rule it out.
-        task_options: of the tasks, such as num_cpus, resources, max_retries or runtime_env.
+        max_workers: the maximum number of concurrent calls. The default is the cluster's capacity.
+            If the cluster grows, the limit may briefly be exceeded; use ``resources`` for a strict
+            limit.
+        task_options: options for the tasks, such as num_cpus, resources, max_retries or
+            runtime_env.
 
-    Raises OptionError for what tasks don't take.
+    Raises:
+        OptionError: an option is not valid for tasks.
     """
 
     def __init__(self, max_workers: int | None = None, **task_options: Any) -> None:
@@ -180,7 +184,7 @@ class Executor(concurrent.futures.Executor):
         self._limit = max_workers
         self._ahead = _Ahead(places_for(self._request))
         self._max_workers = max_workers or self._ahead.places
-        """Dask reads it: how many calls to have under way."""
+        """Dask reads this attribute to decide how many calls to keep in flight."""
         self._changed = threading.Condition()
         self._waiting: deque[_Call] = deque()
         self._under_way: dict[Any, tuple[ObjectRef[Any], RefFuture[Any]]] = {}
@@ -193,15 +197,17 @@ class Executor(concurrent.futures.Executor):
     def submit(
         self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> concurrent.futures.Future[T]:
-        """Have fn(*args, **kwargs) run on some node; returns its future at once.
+        """Schedule ``fn(*args, **kwargs)`` to run on the cluster, and return its future.
 
-        Raises RuntimeError after shutdown(), and BrokenExecutor where the session has ended.
+        Raises:
+            RuntimeError: the executor has been shut down.
+            BrokenExecutor: the zray session has ended.
         """
         return self._submit([_Call(fn, args, kwargs)])[0]
 
     def _submit(self, calls: list[_Call]) -> list[RefFuture[Any]]:
         if not calls:
-            return []  # map() may have handed out all of them before shutdown().
+            return []  # map() may have submitted all its calls before shutdown().
         try:
             self._client.connection.check_usable()
         except errors.ZrayError as error:
@@ -211,11 +217,11 @@ class Executor(concurrent.futures.Executor):
                 raise RuntimeError("cannot schedule new futures after shutdown")
             if self._thread is None:
                 thread = threading.Thread(target=self._serve, name="zray-executor")
-                thread.start()  # It waits for the lock. A program that ends may start none.
+                thread.start()  # This can fail at interpreter exit. The thread waits for the lock.
                 self._thread = thread
             for call in calls:
-                # Whoever is interrupted here never had the future, so no call of others is handed
-                # over by this thread.
+                # Submit only this caller's own calls: an interrupt here must not affect a future
+                # that another caller already holds.
                 if self._waiting or len(self._under_way) >= self._room():
                     self._waiting.append(call)
                 else:
@@ -231,17 +237,20 @@ class Executor(concurrent.futures.Executor):
         chunksize: int = 1,
         buffersize: int | None = None,
     ) -> Iterator[T]:
-        """Yield fn(item) for each item, in order; of several iterables fn gets an item of each.
+        """Return an iterator over the results of ``fn`` for each item, in order.
+
+        A failed call raises its error when its result is reached.
 
         Args:
-            fn: the function.
-            iterables: the shortest one ends it.
-            timeout: seconds from now in which each result must be there; None waits for ever.
-            chunksize: items that go to a worker together.
-            buffersize: calls whose results were not taken yet, at most; iterables are read as far.
-                None: all are submitted at once.
+            fn: a function that takes one item of each iterable.
+            iterables: the arguments. The shortest iterable determines the number of calls.
+            timeout: the time limit for all results, in seconds from this call. None waits forever.
+            chunksize: the number of items that are sent to a worker together.
+            buffersize: the maximum number of calls whose results have not been consumed. The
+                iterables are read only that far ahead. None submits all calls at once.
 
-        Raises what fn raised, at its turn, and TimeoutError.
+        Raises:
+            TimeoutError: the timeout expired.
         """
         if chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
@@ -254,31 +263,31 @@ class Executor(concurrent.futures.Executor):
             calls = (_Call(fn, args, {}) for args in items)
             return _results(self._submit, calls, deadline, buffersize)
         chunks = iter(lambda: list(islice(items, chunksize)), [])
-        together = partial(_call_each, fn, len(iterables))
-        calls = (_Call(together, tuple(chain.from_iterable(chunk)), {}) for chunk in chunks)
+        call_chunk = partial(_call_each, fn, len(iterables))
+        calls = (_Call(call_chunk, tuple(chain.from_iterable(chunk)), {}) for chunk in chunks)
         if buffersize is not None:
             buffersize = -(-buffersize // chunksize)
         parts = _results(self._submit, calls, deadline, buffersize)
         return _flat(parts)
 
-    # -- handing over, and taking in -------------------------------------------------------------
+    # -- submitting and collecting ---------------------------------------------------------------
 
     def _room(self) -> int:
-        """Return how many calls may be with the nodes: what finds no CPU may wait there."""
-        limit, ahead = self._limit, self._ahead
-        return ahead.count if limit is None or limit >= ahead.places else limit
+        """Return the limit on submitted calls. Those without a free CPU wait at the nodes."""
+        limit, window = self._limit, self._ahead
+        return window.count if limit is None or limit >= window.places else limit
 
     def _hand_over(self, call: _Call) -> None:
-        """Make a call a task, unless it was cancelled."""
+        """Submit a call as a task, unless it was cancelled."""
         future, function, args, kwargs = call.future, call.function, call.args, call.kwargs
         if not future.set_running_or_notify_cancel():
             return
-        if "self" in kwargs:  # .remote() has one itself.
+        if "self" in kwargs:  # This keyword would collide with that of .remote().
             function, kwargs = partial(function, **kwargs), {}
         try:
             self._client.connection.check_usable()
             ref = self._task_of(function).remote(function, *args, **kwargs)
-        except Exception as error:  # What can't be sent is the fault of this call alone.
+        except Exception as error:  # An unpicklable call fails only its own future.
             future.set_exception(error)
             return
         self._under_way[ref.key] = (ref, future)
@@ -286,7 +295,7 @@ class Executor(concurrent.futures.Executor):
             self._arrived.append(ref.key)
 
     def _task_of(self, function: Any) -> RemoteFunction:
-        """Return the task under the function's name: the nodes learn how long each one takes."""
+        """Return a task named after the function, because durations are estimated per name."""
         named = function
         while isinstance(named, partial):
             named = named.args[0] if named.func is _call_each else named.func
@@ -299,13 +308,13 @@ class Executor(concurrent.futures.Executor):
         return task
 
     def _serve(self) -> None:
-        """Take results in and hand calls out, until there is nothing to do."""
+        """Collect results and submit calls until the executor is idle."""
         while self._goes_on():
             self._await_result()
             self._settle()
 
     def _goes_on(self) -> bool:
-        """Hand out what there is room for; False: this thread ends."""
+        """Fill the window. Return False if the thread should exit."""
         with self._changed:
             self._hand_out()
             if self._under_way:
@@ -318,44 +327,45 @@ class Executor(concurrent.futures.Executor):
         return True
 
     def _hand_out(self) -> None:
-        """Make tasks of the calls that there is room for. The caller holds the lock."""
-        room = self._room()
-        while self._waiting and len(self._under_way) < room:
+        """Submit queued calls until the window is full. The caller holds the lock."""
+        limit = self._room()
+        while self._waiting and len(self._under_way) < limit:
             self._hand_over(self._waiting.popleft())
 
     def _await_result(self) -> None:
-        """Wait until a result is here, or the cluster may have grown."""
+        """Wait for a result, and check on timeout whether the cluster has grown."""
         try:
             if self._client.receiver.wait_until(partial(bool, self._arrived), _LOOK_S):
                 return
             if self._waiting:
                 self._ahead.places = places_for(self._request)
                 self._ahead.count = max(self._ahead.count, 2 * self._ahead.places)
-        except errors.ZrayError:  # The session has ended, and each future has that from its ref.
+        except errors.ZrayError:  # The session has ended. Each future gets the error from its ref.
             with self._changed:
                 self._arrived.extend(self._under_way.keys() - set(self._arrived))
 
     def _settle(self) -> None:
-        """Give the futures of what has arrived their results, the nodes more calls before."""
+        """Refill the window, and then resolve the futures of the finished calls."""
         arrived = self._arrived
         with self._changed:
             count = min(len(arrived), _TAKEN_MAX)
-            # At the end of a session both _await_result() and the client may tell of one.
+            # When the session ends, both _await_result() and a callback may report a key.
             keys = dict.fromkeys(arrived.popleft() for _ in range(count))
-            ended = [self._under_way.pop(key) for key in keys if key in self._under_way]
+            finished = [self._under_way.pop(key) for key in keys if key in self._under_way]
             self._ahead.ended(count, time.monotonic())
             self._hand_out()
-        for ref, future in ended:
+        for ref, future in finished:
             future.settle(ref)
 
-    # -- the end ---------------------------------------------------------------------------------
+    # -- shutdown --------------------------------------------------------------------------------
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Take no more calls.
+        """Stop accepting calls.
 
         Args:
-            wait: return when all calls have ended. They end in any case, before the program does.
-            cancel_futures: cancel those that no node has yet.
+            wait: whether to wait for the pending calls. In either case they finish before the
+                program exits.
+            cancel_futures: whether to cancel the calls that have not been submitted to the cluster.
         """
         with self._changed:
             self._closed = True
@@ -363,14 +373,14 @@ class Executor(concurrent.futures.Executor):
                 while self._waiting:
                     future = self._waiting.popleft().future
                     if future.cancel():
-                        future.set_running_or_notify_cancel()  # Who waits for several hears of it.
+                        future.set_running_or_notify_cancel()  # Wakes futures.wait().
             self._changed.notify_all()
             thread = self._thread
         if wait and thread is not None:
             thread.join()
 
     def abort(self) -> None:
-        """Take no more calls, and stop those that run: see zray.cancel()."""
+        """Stop accepting calls, and cancel the queued and running ones. See zray.cancel()."""
         self.shutdown(wait=False, cancel_futures=True)
         with self._changed:
             running = [ref for ref, _future in self._under_way.values()]
@@ -405,7 +415,7 @@ def _result(future: RefFuture[Any], deadline: float | None) -> Any:
         return future.result(None if deadline is None else deadline - time.monotonic())
     finally:
         future.cancel()
-        del future  # An error would keep the frame, and with it the error.
+        del future  # Break the cycle between the error and this frame.
 
 
 def _flat(parts: Iterator[list[Any]]) -> Generator[Any]:

@@ -1,8 +1,4 @@
-"""What something waits for, as people read it: the steps of `zray-node why` and state.why().
-
-What    Why holds the steps that the nodes gave, each with its depth, and shows them as text.
-Never   asks anybody.
-"""
+"""The result of zray.util.state.why(), and its text form, which `zray-node why` prints."""
 
 from __future__ import annotations
 
@@ -12,12 +8,12 @@ DEADLOCK = "DEADLOCK"
 
 
 class Why:
-    """The way from something that waits to what it waits for.
+    """The chain of dependencies that a task, call or actor is waiting for. Print it to read it.
 
     Args:
-        steps: dicts with ``depth``, ``id``, ``node_id``, ``state`` and ``text``; where they are
-            known ``kind``, ``name``, ``since_s``, ``pid``, ``stack``, ``queue_position``,
-            ``queue_len``.
+        steps: dicts with the keys ``depth``, ``id``, ``node_id``, ``state`` and ``text``. If known,
+            they also have ``kind``, ``name``, ``since_s``, ``pid``, ``stack``, ``queue_position``
+            and ``queue_len``.
     """
 
     def __init__(self, steps: list[dict[str, Any]]) -> None:
@@ -25,12 +21,12 @@ class Why:
 
     @property
     def is_deadlock(self) -> bool:
-        """Whether a step leads back to one before it: they wait for each other, for ever."""
+        """Whether the dependencies form a cycle."""
         return any(step["state"] == DEADLOCK for step in self.steps)
 
     @property
     def cause(self) -> dict[str, Any]:
-        """The last step of the first way: what everything before it comes down to."""
+        """The root cause, which is the last step of the first chain."""
         last = self.steps[0]
         for step in self.steps[1:]:
             if step["depth"] != last["depth"] + 1:

@@ -1,8 +1,8 @@
-"""VectorEnv: a Gymnasium vector environment whose environments live in actors, on any node.
+"""A Gymnasium vector environment that runs its environments in actors.
 
-What    VectorEnv, with the results of gymnasium's SyncVectorEnv for the same seeds. Each actor
-        steps several environments, so that a step costs a call an actor and not one each.
-Never   has rules of its own for resets or infos: those of the installed gymnasium decide.
+For the same seeds, the results equal those of Gymnasium's SyncVectorEnv: each actor runs one, so
+the installed Gymnasium decides how resets and infos work. An actor steps several environments, so a
+step costs one call per actor.
 """
 
 from __future__ import annotations
@@ -48,23 +48,23 @@ _REFUSED = {
 
 Make = Callable[[], Any]
 Info = tuple[int, dict[str, Any]]
-"""What an environment tells, and its number."""
+"""The index of an environment and its info dict."""
 
 _CLOSE_S = 10.0
-"""Environments have so long to close, such as to write a video."""
+"""The time that environments get to close, for example to write a video."""
 
 
 _ROW_BYTES_MAX = 1024
-"""Larger observations are pickled, which copies them less often."""
+"""Larger observations are pickled, which copies them fewer times."""
 _COLUMNS = ("observation", "reward", "ended", "cut")
 
 
 class _TimeoutError(errors.GetTimeoutError, multiprocessing.TimeoutError):
-    """An actor is late. Handlers for AsyncVectorEnv's error catch it too."""
+    """An actor timed out. Handlers for AsyncVectorEnv's error catch it too."""
 
 
 class _SpacesError(ValueError, RuntimeError):
-    """The spaces of two environments do not fit. Gymnasium raises RuntimeError for that."""
+    """The spaces of two environments are incompatible. Gymnasium raises RuntimeError for that."""
 
 
 class _MaskError(ValueError, TypeError):
@@ -72,10 +72,10 @@ class _MaskError(ValueError, TypeError):
 
 
 def _row_of(space: Any) -> np.dtype[Any] | None:
-    """Return a type for what one environment tells of a step; None: it is no small array.
+    """Return a structured dtype for one environment's step, or None if that is not a small array.
 
-    Of each actor four small arrays would be pickled, and put together with those of the others,
-    which takes longer than a step of CartPole. Bytes of rows need only be joined.
+    Pickling and concatenating four small arrays per actor takes longer than a step of CartPole.
+    Rows of bytes only need to be joined.
     """
     batch = create_empty_array(space, 1)
     if not isinstance(batch, np.ndarray) or batch.dtype.hasobject or batch.nbytes > _ROW_BYTES_MAX:
@@ -88,7 +88,7 @@ def _row_of(space: Any) -> np.dtype[Any] | None:
 
 
 class _Numbered(list[Any]):
-    """The environments of an actor; it knows which one was turned to last."""
+    """An actor's environments. The list remembers the last one accessed, for error notes."""
 
     last = 0
 
@@ -102,7 +102,7 @@ class _Numbered(list[Any]):
 
 
 class _Part(_SyncVectorEnv):
-    """The environments of one actor. What each tells goes to the driver as it is."""
+    """One actor's environments. Their infos are passed to the driver without being merged."""
 
     def _add_info(self, vector_infos: Any, env_info: dict[str, Any], env_num: int) -> Any:
         if env_info:
@@ -112,11 +112,10 @@ class _Part(_SyncVectorEnv):
 
 
 class _Stepper:
-    """The actor.
+    """The actor that runs a slice of the environments.
 
     Args:
-        makers: make its environments.
-        first: the number of the first one.
+        first: the index of its first environment.
         modes: observation_mode and autoreset_mode, for SyncVectorEnv.
     """
 
@@ -124,38 +123,45 @@ class _Stepper:
     _envs: _Numbered
     _row: np.dtype[Any] | None
 
-    def __init__(self, makers: Sequence[Make], first: int, modes: dict[str, Any]) -> None:
-        self._makers = makers
+    def __init__(self, env_fns: Sequence[Make], first: int, modes: dict[str, Any]) -> None:
+        self._makers = env_fns
         self._first = first
         self._modes = modes
         self._spaces: tuple[Any, Any] | None = None
 
-    def _make(self, number: int, make: Make) -> Any:
+    def _make(self, index: int, make: Make) -> Any:
         try:
             env = make()
         except Exception as error:
-            error.add_note(f"Raised as environment {number} was made.")
+            error.add_note(f"Raised as environment {index} was made.")
             raise
-        found = env.observation_space, env.action_space
+        env_spaces = env.observation_space, env.action_space
         if self._spaces is None:
-            self._spaces = found
-        _check_same((found, number), (self._spaces, self._first), self._modes["observation_mode"])
+            self._spaces = env_spaces
+        _check_same(
+            (env_spaces, index), (self._spaces, self._first), self._modes["observation_mode"]
+        )
         return env
 
     def make(self) -> tuple[Any, ...]:
-        """Make the environments; returns what all have in common.
+        """Create the environments, and return their spaces, metadata and render mode.
 
-        What raises in here keeps its type. In __init__ it would be the death of an actor.
+        This is not done in __init__, where an error would become an ActorDiedError.
         """
-        made = [partial(self._make, *each) for each in enumerate(self._makers, self._first)]
-        self._part = part = _Part(made, copy=False, **self._modes)
+        factories = [partial(self._make, *entry) for entry in enumerate(self._makers, self._first)]
+        self._part = part = _Part(factories, copy=False, **self._modes)
         part.envs = self._envs = _Numbered(part.envs)
         self._row = _row_of(part.single_observation_space)
-        of_each = [env.observation_space for env in part.envs]
-        return (of_each[0], part.single_action_space), part.metadata, part.render_mode, of_each
+        observation_spaces = [env.observation_space for env in part.envs]
+        return (
+            (observation_spaces[0], part.single_action_space),
+            part.metadata,
+            part.render_mode,
+            observation_spaces,
+        )
 
     def do(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
-        """Call a method of the part, and name the environment that raises."""
+        """Call a method of the SyncVectorEnv, and note which environment raised."""
         try:
             return getattr(self._part, method)(*args, **kwargs)
         except Exception as error:
@@ -163,9 +169,9 @@ class _Stepper:
             raise
 
     def step(self, actions: Any) -> Any:
-        """Return observations, rewards, what has ended and was cut off, and the infos.
+        """Return observations, rewards, terminations, truncations and infos.
 
-        Where the observations are small, all but the infos is one value of bytes: see _row_of().
+        If observations are small, everything but the infos is packed as bytes (see _row_dtype()).
         """
         stepped = self.do("step", actions)
         if self._row is None:
@@ -180,24 +186,26 @@ class _Stepper:
             packed = rows.tobytes()
         return (packed, infos) if infos else packed
 
-    def reset(self, seed: list[Any], options: dict[str, Any] | None, chosen: Any) -> Any:
-        """Return observations and infos; of those chosen alone, where it is not None."""
-        if chosen is not None:
-            if not chosen.any():
+    def reset(self, seed: list[Any], options: dict[str, Any] | None, mask: Any) -> Any:
+        """Return observations and infos, after resetting the environments in `mask` or all."""
+        if mask is not None:
+            if not mask.any():
                 return self._part._observations, ()
-            options = {**(options or {}), "reset_mask": chosen}
+            options = {**(options or {}), "reset_mask": mask}
         return self.do("reset", seed=seed, options=options)
 
 
 def _check_same(checked: tuple[Any, int], reference: tuple[Any, int], mode: Any) -> None:
-    """Raise ValueError if two environments can't be batched. Each is (its spaces, its number)."""
-    (found, number), (first, other) = checked, reference
-    for what, one, another in zip(("observation", "action"), found, first, strict=True):
-        may_differ = what == "observation" and mode != "same"
-        if not (is_space_dtype_shape_equiv(one, another) if may_differ else one == another):
+    """Raise ValueError if two environments cannot be batched. Each is (spaces, index)."""
+    (env_spaces, number), (first, other) = checked, reference
+    for kind, space, other_space in zip(("observation", "action"), env_spaces, first, strict=True):
+        may_differ = kind == "observation" and mode != "same"
+        if not (
+            is_space_dtype_shape_equiv(space, other_space) if may_differ else space == other_space
+        ):
             raise _SpacesError(
-                f"the environments have different {what} spaces: {another} of environment {other},"
-                f" {one} of environment {number}"
+                f"the environments have different {kind} spaces: {other_space} of environment"
+                f" {other}, {space} of environment {number}"
             )
 
 
@@ -205,50 +213,55 @@ def _check_same(checked: tuple[Any, int], reference: tuple[Any, int], mode: Any)
 
 
 def _cut(space: Any, batch: Any, parts: Sequence[slice]) -> list[Any]:
-    """Return what each part gets of the actions of all environments.
-
-    Raises ValueError where there are more or fewer actions than environments.
-    """
+    """Split a batch of actions among the actors. Raise ValueError if its length is wrong."""
     if isinstance(space, spaces.Dict):
-        by_key = {key: _cut(each, batch[key], parts) for key, each in space.items()}
-        return [{key: cut[at] for key, cut in by_key.items()} for at in range(len(parts))]
+        by_key = {key: _cut(subspace, batch[key], parts) for key, subspace in space.items()}
+        return [{key: cut[index] for key, cut in by_key.items()} for index in range(len(parts))]
     if isinstance(space, spaces.Tuple):
-        each_cut = [_cut(each, batch[at], parts) for at, each in enumerate(space)]
-        return [tuple(cut[at] for cut in each_cut) for at in range(len(parts))]
+        by_position = [_cut(subspace, batch[index], parts) for index, subspace in enumerate(space)]
+        return [tuple(cut[index] for cut in by_position) for index in range(len(parts))]
     if len(batch) != parts[-1].stop:
         raise ValueError(f"{len(batch)} actions for {parts[-1].stop} environments")
     return [batch[part] for part in parts]
 
 
 def _joined(space: Any, parts: Sequence[Any]) -> Any:
-    """Return the batch that these are the parts of."""
+    """Concatenate the actors' batches."""
     if isinstance(space, spaces.Dict):
-        return {key: _joined(each, [part[key] for part in parts]) for key, each in space.items()}
+        return {
+            key: _joined(subspace, [part[key] for part in parts]) for key, subspace in space.items()
+        }
     if isinstance(space, spaces.Tuple):
-        return tuple(_joined(each, [part[at] for part in parts]) for at, each in enumerate(space))
+        return tuple(
+            _joined(subspace, [part[index] for part in parts])
+            for index, subspace in enumerate(space)
+        )
     if isinstance(parts[0], np.ndarray):
         return np.concatenate(parts)
     return tuple(value for part in parts for value in part)
 
 
 class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
-    """Environments in actors, with the API of gymnasium's AsyncVectorEnv.
+    """A vector environment that runs in actors, with the API of Gymnasium's AsyncVectorEnv.
 
-    A step takes as long as the slowest actor. For environments as quick as CartPole gymnasium's
-    SyncVectorEnv, in this process, is often quicker than any processes are.
+    A step takes as long as the slowest actor. For environments as cheap as CartPole, Gymnasium's
+    in-process SyncVectorEnv is often faster than any multi-process one.
 
     Args:
-        env_fns: one callable for each environment. They run in the actors alone.
-        num_actors: they share the environments evenly; None: one for each CPU of the cluster.
-        autoreset_mode: when to reset an environment after an episode; needs gymnasium 1.1.
-        observation_mode: "same", "different", or a batched and a single space, as in gymnasium.
-        max_concurrency: environments that run at once, at most; it limits num_actors.
-        shared_memory: either value works; large observations always use the object store.
-        copy: either value works; observations are always new arrays.
-        daemon: either value works; actors end with the program and may start processes.
-        actor_options: such as num_cpus=1 or scheduling_strategy="SPREAD".
+        env_fns: one function per environment that creates it. They are called only in the actors.
+        num_actors: the number of actors, which share the environments evenly. The default is one
+            per CPU of the cluster.
+        autoreset_mode: the point at which an environment resets after an episode. It needs
+            Gymnasium 1.1.
+        observation_mode: "same", "different", or a batched and a single space, as in Gymnasium.
+        max_concurrency: an upper limit for num_actors.
+        shared_memory: ignored. Large observations always use the object store.
+        copy: ignored. Observations are always new arrays.
+        daemon: ignored. Actors exit with the program and may start processes.
+        actor_options: options for the actors, such as num_cpus=1 or scheduling_strategy="SPREAD".
 
-    Raises ValueError where the environments have different spaces, and what a callable raises.
+    Raises:
+        ValueError: the environments have different spaces. Errors of ``env_fns`` propagate too.
     """
 
     def __init__(
@@ -269,13 +282,13 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         self.observation_mode, self.max_concurrency = observation_mode, max_concurrency
         self.num_envs = len(env_fns)
         if not env_fns:
-            raise ValueError("env_fns is empty: it has a callable for each environment")
+            raise ValueError("env_fns is empty: pass one callable for each environment")
         for name, limit in (("num_actors", num_actors), ("max_concurrency", max_concurrency)):
             if limit is not None and not (isinstance(cast(object, limit), Integral) and limit >= 1):
-                raise ValueError(f"{name}={limit!r}: it is 1 or more, or None")
-        for name, instead in _REFUSED.items():
+                raise ValueError(f"{name}={limit!r}: it must be 1 or more, or None")
+        for name, hint in _REFUSED.items():
             if actor_options.pop(name, None) is not None:
-                raise errors.OptionError(f"{name}: {instead}", option=name)
+                raise errors.OptionError(f"{name}: {hint}", option=name)
         modes: dict[str, Any] = {"observation_mode": observation_mode}
         if _MODES is not None:
             self.autoreset_mode = modes["autoreset_mode"] = _MODES(autoreset_mode)
@@ -288,13 +301,13 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         if num_actors is None:
             num_actors = max(1, int(cluster_resources().get("CPU", 1)))
         count = min(num_actors, self.num_envs, max_concurrency or num_actors)
-        cuts = [self.num_envs * at // count for at in range(count + 1)]
+        cuts = [self.num_envs * index // count for index in range(count + 1)]
         self._parts = [slice(*ends) for ends in pairwise(cuts)]
         self._waits_for = ""
         self._refs: list[Any] = []
-        make = remote(_Stepper).options(**actor_options)
+        actor_class = remote(_Stepper).options(**actor_options)
         self._actors: list[Any] = [
-            make.remote(env_fns[part], part.start, modes) for part in self._parts
+            actor_class.remote(env_fns[part], part.start, modes) for part in self._parts
         ]
         try:
             self._take_over(api.get([actor.make.remote() for actor in self._actors]))
@@ -302,68 +315,70 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
             self._kill()
             raise
 
-    def _take_over(self, found: list[tuple[Any, ...]]) -> None:
-        first, metadata, self.render_mode, _spaces = found[0]
-        for part, (each, *_rest) in zip(self._parts, found, strict=True):
-            _check_same((each, part.start), (first, 0), self.observation_mode)
+    def _take_over(self, replies: list[tuple[Any, ...]]) -> None:
+        first, metadata, self.render_mode, _spaces = replies[0]
+        for part, (env_spaces, *_rest) in zip(self._parts, replies, strict=True):
+            _check_same((env_spaces, part.start), (first, 0), self.observation_mode)
         self.metadata = metadata
         self.single_observation_space, self.single_action_space = first
         if isinstance(self.observation_mode, tuple):
             self.observation_space, self.single_observation_space = self.observation_mode
         elif self.observation_mode == "different":
-            own_spaces = [space for *_rest, of_part in found for space in of_part]
+            own_spaces = [space for *_rest, of_part in replies for space in of_part]
             self.observation_space = batch_differing_spaces(own_spaces)
         else:
             self.observation_space = batch_space(self.single_observation_space, self.num_envs)
         self._row = _row_of(self.single_observation_space)
         self.action_space = batch_space(self.single_action_space, self.num_envs)
 
-    # -- asking the actors -----------------------------------------------------------------------
+    # -- calls to the actors ---------------------------------------------------------------------
 
-    def _check_open(self, what: str) -> None:
+    def _check_open(self, operation: str) -> None:
         if self.closed:
-            raise ClosedEnvironmentError(f"{what} of a VectorEnv after close()")
+            raise ClosedEnvironmentError(f"{operation} of a VectorEnv after close()")
 
-    def _begin(self, what: str, refs: Callable[[], list[Any]]) -> None:
-        self._check_open(what)
+    def _begin(self, operation: str, refs: Callable[[], list[Any]]) -> None:
+        self._check_open(operation)
         if self._waits_for:
             raise AlreadyPendingCallError(
-                f"{what} while the results of {self._waits_for} are awaited", self._waits_for
+                f"{operation} while the results of {self._waits_for} are awaited", self._waits_for
             )
         self._refs = refs()
-        self._waits_for = what
+        self._waits_for = operation
 
-    def _end(self, what: str, timeout: float | None = None) -> list[Any]:
-        """Return what the actors have answered; raises GetTimeoutError where one is late."""
-        self._check_open(what)
-        if self._waits_for != what:
-            raise NoAsyncCallError(f"{what} was not called, whose results are awaited", what)
+    def _end(self, operation: str, timeout: float | None = None) -> list[Any]:
+        """Return the actors' replies to the pending call. Raise GetTimeoutError on timeout."""
+        self._check_open(operation)
+        if self._waits_for != operation:
+            raise NoAsyncCallError(
+                f"{operation} was not called, whose results are awaited", operation
+            )
         refs, self._refs, self._waits_for = self._refs, [], ""
         try:
-            answers: list[Any] = api.get(refs, timeout=seconds(timeout))
+            replies: list[Any] = api.get(refs, timeout=seconds(timeout))
         except errors.GetTimeoutError as error:
             if isinstance(error, errors.TaskError):
-                raise  # An environment has raised it.
+                raise  # An environment raised it.
             raise _TimeoutError(
-                f"{what}_wait() has timed out after {timeout} s", timeout_s=timeout or 0
+                f"{operation}_wait() has timed out after {timeout} s", timeout_s=timeout or 0
             ) from None
         except errors.ActorError as error:
             for part, ref in zip(self._parts, refs, strict=True):
                 if ref.done() and isinstance(ref.exception(), errors.ActorError):
                     first, last = part.start, part.stop - 1
-                    who = f"s {first} to {last}" if last > first else f" {first}"
-                    error.add_note(f"Environment{who} lived there.")
+                    which = f"s {first} to {last}" if last > first else f" {first}"
+                    error.add_note(f"Environment{which} ran in that actor.")
             raise
-        return answers
+        return replies
 
     def _infos(self, parts: Iterator[Sequence[Info]]) -> dict[str, Any]:
         infos: dict[str, Any] = {}
-        for part, told in zip(self._parts, parts, strict=True):
-            for number, info in told:
+        for part, part_infos in zip(self._parts, parts, strict=True):
+            for number, info in part_infos:
                 infos = self._add_info(infos, info, part.start + number)
         return infos
 
-    # -- as gymnasium has it ---------------------------------------------------------------------
+    # -- Gymnasium's API -------------------------------------------------------------------------
 
     def reset(
         self,
@@ -371,11 +386,12 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         seed: int | Sequence[int | None] | None = None,
         options: dict[str, Any] | None = None,
     ) -> tuple[Any, dict[str, Any]]:
-        """Begin all episodes anew; returns observations and infos.
+        """Reset the environments, and return their observations and infos.
 
         Args:
-            seed: of the first environment, the others get the numbers behind it; or one for each.
-            options: for each environment. "reset_mask" in it is an array of bool for which ones.
+            seed: one seed per environment, or an int that is incremented for each environment.
+            options: passed to each environment. Its "reset_mask", a boolean array, selects the
+                environments to reset.
         """
         self.reset_async(seed, options)
         return self.reset_wait()
@@ -383,95 +399,103 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
     def reset_async(
         self, seed: int | Sequence[int | None] | None = None, options: dict[str, Any] | None = None
     ) -> None:
-        """Begin a reset; reset_wait() returns its result."""
+        """Start a reset. reset_wait() returns its result."""
         if seed is None or isinstance(seed, int):
-            seeds = [None if seed is None else seed + at for at in range(self.num_envs)]
+            seeds = [None if seed is None else seed + index for index in range(self.num_envs)]
         else:
             seeds = list(seed)
         if len(seeds) != self.num_envs:
             raise ValueError(f"{len(seeds)} seeds for {self.num_envs} environments")
         options = dict(options) if options is not None else None
-        chosen = None if options is None or _MODES is None else options.pop("reset_mask", None)
-        if chosen is not None and (
-            getattr(chosen, "dtype", None) != np.bool_
-            or chosen.shape != (self.num_envs,)
-            or not chosen.any()
+        mask = None if options is None or _MODES is None else options.pop("reset_mask", None)
+        if mask is not None and (
+            getattr(mask, "dtype", None) != np.bool_
+            or mask.shape != (self.num_envs,)
+            or not mask.any()
         ):
             raise _MaskError(
-                f"reset_mask is an array of {self.num_envs} bools, at least one of them true, and"
-                f" not {chosen!r}"
+                f"reset_mask must be an array of {self.num_envs} bools, at least one of"
+                f" them true, not {mask!r}"
             )
         self._begin(
             "reset",
             lambda: [
-                actor.reset.remote(seeds[part], options, None if chosen is None else chosen[part])
+                actor.reset.remote(seeds[part], options, None if mask is None else mask[part])
                 for actor, part in zip(self._actors, self._parts, strict=True)
             ],
         )
 
     def reset_wait(self, timeout: float | None = None) -> tuple[Any, dict[str, Any]]:
-        """Return what reset() does. Raises GetTimeoutError after ``timeout`` seconds."""
+        """Return the result of reset_async(). Raise GetTimeoutError after ``timeout`` seconds."""
         observations, infos = zip(*self._end("reset", timeout), strict=True)
         return _joined(self.single_observation_space, observations), self._infos(iter(infos))
 
     def step(self, actions: Any) -> tuple[Any, Any, Any, Any, dict[str, Any]]:
-        """Take an action in each environment.
+        """Take one action in each environment.
 
         Returns:
-            Observations, rewards, which episodes have ended, which were cut off, and infos.
+            The observations, rewards, terminations, truncations and infos.
         """
         self.step_async(actions)
         return self.step_wait()
 
     def step_async(self, actions: Any) -> None:
-        """Begin a step; step_wait() returns what comes of it."""
+        """Start a step. step_wait() returns its result."""
         space, parts = self.single_action_space, self._parts
         self._begin(
             "step",
             lambda: [
-                actor.step.remote(its)
-                for actor, its in zip(self._actors, _cut(space, actions, parts), strict=True)
+                actor.step.remote(part_actions)
+                for actor, part_actions in zip(
+                    self._actors, _cut(space, actions, parts), strict=True
+                )
             ],
         )
 
     def step_wait(self, timeout: float | None = None) -> tuple[Any, Any, Any, Any, dict[str, Any]]:
-        """Return what step() does. Raises GetTimeoutError after ``timeout`` seconds."""
-        answers = self._end("step", timeout)
+        """Return the result of step_async(). Raise GetTimeoutError after ``timeout`` seconds."""
+        replies = self._end("step", timeout)
         if self._row is not None:
-            return self._unpacked(answers, self._row)
-        observations, rewards, ended, cut, infos = zip(*answers, strict=True)
+            return self._unpacked(replies, self._row)
+        observations, rewards, terminated, truncated, infos = zip(*replies, strict=True)
         return (
             _joined(self.single_observation_space, observations),
             np.concatenate(rewards),
-            np.concatenate(ended),
-            np.concatenate(cut),
+            np.concatenate(terminated),
+            np.concatenate(truncated),
             self._infos(iter(infos)),
         )
 
     def _unpacked(
-        self, answers: list[Any], row: np.dtype[Any]
+        self, replies: list[Any], row: np.dtype[Any]
     ) -> tuple[Any, Any, Any, Any, dict[str, Any]]:
-        told = [each if type(each) is tuple else (each, ()) for each in answers]
-        rows = np.frombuffer(b"".join([packed for packed, _infos in told]), row)
-        observations, rewards, ended, cut = (rows[name].copy() for name in _COLUMNS)
-        return observations, rewards, ended, cut, self._infos(infos for _packed, infos in told)
+        pairs = [reply if type(reply) is tuple else (reply, ()) for reply in replies]
+        rows = np.frombuffer(b"".join([packed for packed, _infos in pairs]), row)
+        observations, rewards, terminated, truncated = (rows[name].copy() for name in _COLUMNS)
+        return (
+            observations,
+            rewards,
+            terminated,
+            truncated,
+            self._infos(infos for _packed, infos in pairs),
+        )
 
     def render(self) -> tuple[Any, ...]:
-        """Return what each environment renders."""
+        """Return the rendered frame of each environment."""
         return self.call("render")
 
     def call(self, name: str, *args: Any, **kwargs: Any) -> tuple[Any, ...]:
-        """Call a method of each environment, or read an attribute; returns a value for each."""
+        """Call a method or read an attribute of each environment, and return the results."""
         self.call_async(name, *args, **kwargs)
         return self.call_wait()
 
     def call_async(self, name: str, /, *args: Any, **kwargs: Any) -> None:
-        """Begin a call(); call_wait() returns its result."""
+        """Start a call(). call_wait() returns its result."""
         actors = self._actors
         self._begin("call", lambda: [a.do.remote("call", name, *args, **kwargs) for a in actors])
 
     def call_wait(self, timeout: float | None = None) -> tuple[Any, ...]:
-        """Return what call() does. Raises GetTimeoutError after ``timeout`` seconds."""
+        """Return the result of call_async(). Raise GetTimeoutError after ``timeout`` seconds."""
         return tuple(value for part in self._end("call", timeout) for value in part)
 
     def get_attr(self, name: str) -> tuple[Any, ...]:
@@ -479,14 +503,14 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         return self.call(name)
 
     def set_attr(self, name: str, values: Any) -> None:
-        """Set an attribute of each environment: a value for each in a list or tuple, or one."""
-        each = list(values) if isinstance(values, (list, tuple)) else [values] * self.num_envs
-        if len(each) != self.num_envs:
-            raise ValueError(f"{len(each)} values for {self.num_envs} environments")
+        """Set an attribute of each environment. A list or tuple gives each its own value."""
+        per_env = list(values) if isinstance(values, (list, tuple)) else [values] * self.num_envs
+        if len(per_env) != self.num_envs:
+            raise ValueError(f"{len(per_env)} values for {self.num_envs} environments")
         self._begin(
             "set_attr",
             lambda: [
-                actor.do.remote("set_attr", name, each[part])
+                actor.do.remote("set_attr", name, per_env[part])
                 for actor, part in zip(self._actors, self._parts, strict=True)
             ],
         )
@@ -494,7 +518,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
 
     @property
     def np_random(self) -> Any:
-        """The random generators of the environments, as copies."""
+        """Copies of the environments' random generators."""
         return self.get_attr("np_random")
 
     @np_random.setter
@@ -503,15 +527,15 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
 
     @property
     def np_random_seed(self) -> Any:
-        """The seeds of those."""
+        """The seeds of the environments' random generators."""
         return self.get_attr("np_random_seed")
 
     def close_extras(self, timeout: float | None = _CLOSE_S, terminate: bool = False) -> None:
-        """Close the environments, and end the actors whatever comes of that.
+        """Close the environments, and kill the actors even if that fails.
 
         Args:
-            timeout: seconds the environments have for it.
-            terminate: end the actors at once, without closing the environments.
+            timeout: the time that the environments get to close, in seconds.
+            terminate: if true, kill the actors without closing the environments.
         """
         try:
             if not terminate:
@@ -521,7 +545,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
             self._kill()
 
     def __del__(self) -> None:
-        """Let the actors end with their handles. Before 1.3 gymnasium calls close() here."""
+        """Do nothing: the actors exit with their handles. Before 1.3, Gymnasium closes here."""
 
     def _kill(self) -> None:
         for actor in self._actors:

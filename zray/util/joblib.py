@@ -1,8 +1,7 @@
-"""joblib's calls as tasks: register(), then parallel_config(backend="zray").
+"""A joblib backend: call register(), and then use ``parallel_config(backend="zray")``.
 
-What    register() and register_ray(), Ray's name for it. Each batch that joblib makes is a task, on
-        any node. joblib_batch.py has the rules for arrays.
-Never   decides how many calls make a batch: joblib learns that from how long they take.
+Each batch of calls runs as one task. joblib chooses the batch size from the calls' durations.
+joblib_batch.py explains how arrays are passed.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from zray.util.joblib_batch import Packer, run_batch
 _Backend: Any = ParallelBackendBase
 _Threads: Any = ThreadingBackend
 _Terminated: Any = TerminatedWorkerError
-"""What joblib has without types."""
+"""Untyped classes of joblib."""
 
 _OF_OTHER_BACKENDS = frozenset(
     (
@@ -39,7 +38,7 @@ _OF_OTHER_BACKENDS = frozenset(
 )
 """Options that tune joblib's own process pools. Parallel passes most of them to every backend."""
 _INITIALIZER_VARIABLE = "ZRAY_JOBLIB_INITIALIZER"
-"""Workers differ by their variables, so other tasks never see an initializer's effects."""
+"""Workers are keyed by their environment, so other tasks never see an initializer's effects."""
 
 
 class _WorkerTerminatedError(errors.WorkerCrashedError, _Terminated):  # type: ignore[misc]
@@ -47,23 +46,24 @@ class _WorkerTerminatedError(errors.WorkerCrashedError, _Terminated):  # type: i
 
 
 class _OwnThreads(_Threads):  # type: ignore[misc]
-    """Calls inside of a task run in its own process, on the CPUs that it holds."""
+    """Runs nested joblib calls in threads, limited to the CPUs of the task."""
 
     cpus = 1
 
     def effective_n_jobs(self, n_jobs: int) -> int:
-        """Return how many threads there are at most."""
         return min(int(super().effective_n_jobs(n_jobs)), self.cpus)
 
 
 class ZrayBackend(AutoBatchingMixin, _Backend):  # type: ignore[misc]
-    """What joblib asks of who runs its batches.
+    """A joblib backend that runs batches as zray tasks.
 
     Args:
-        nesting_level: how many calls of joblib are around this one.
-        inner_max_num_threads: of BLAS and OpenMP in a task; None: as many as it holds CPUs.
-        ray_remote_args: as in Ray, the same as task_options.
-        task_options: such as num_cpus=4 or resources={"large": 1}; also initializer and initargs.
+        nesting_level: the number of enclosing joblib calls.
+        inner_max_num_threads: the thread limit of BLAS and OpenMP in a task. The default is the
+            task's number of CPUs.
+        ray_remote_args: task options, under the name that Ray uses.
+        task_options: task options, such as num_cpus=4 or resources={"large": 1}. initializer and
+            initargs are accepted too.
     """
 
     supports_retrieve_callback = True
@@ -85,44 +85,46 @@ class ZrayBackend(AutoBatchingMixin, _Backend):  # type: ignore[misc]
         self._packer = Packer()
 
     def _task_options(self) -> dict[str, Any]:
-        given = self._options | self._of_parallel
-        others = _OF_OTHER_BACKENDS | {"initializer", "initargs"}
-        return {name: value for name, value in given.items() if name not in others}
+        options = self._options | self._of_parallel
+        ignored = _OF_OTHER_BACKENDS | {"initializer", "initargs"}
+        return {name: value for name, value in options.items() if name not in ignored}
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """Return how many batches can run at once; -1 is as many as the cluster has room for."""
+        """Return the number of concurrent batches. -1 means the capacity of the cluster."""
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
-        places = places_for(TaskOptions.parse(self._task_options()).resource_request())
-        return places if n_jobs is None else max(1, places + 1 + n_jobs)
+        slots = places_for(TaskOptions.parse(self._task_options()).resource_request())
+        return slots if n_jobs is None else max(1, slots + 1 + n_jobs)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **of_parallel: Any) -> int:
-        """Get ready for a call of Parallel, whose keyword arguments are options too."""
+        """Prepare for a call of Parallel, whose keyword arguments are also task options."""
         self.parallel, self._of_parallel = parallel, of_parallel
         n_jobs = self.effective_n_jobs(n_jobs)
         variables: dict[str, str] = {}
-        if self.inner_max_num_threads is not None:  # joblib sets it when we are made already.
+        if self.inner_max_num_threads is not None:  # joblib may set it after __init__.
             variables = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(self.inner_max_num_threads))
-        given, self._initializer = self._options | of_parallel, None
-        if given.get("initializer") is not None:
-            function = partial(given["initializer"], *given.get("initargs", ()))
+        merged, self._initializer = self._options | of_parallel, None
+        if merged.get("initializer") is not None:
+            function = partial(merged["initializer"], *merged.get("initargs", ()))
             self._initializer = self._packer.pack(function)
             variables[_INITIALIZER_VARIABLE] = self._initializer[0].digest()
         options = self._task_options()
         if variables:
-            around = dict(options.get("runtime_env") or {})
-            options["runtime_env"] = around | {"env_vars": variables | around.get("env_vars", {})}
+            runtime_env = dict(options.get("runtime_env") or {})
+            options["runtime_env"] = runtime_env | {
+                "env_vars": variables | runtime_env.get("env_vars", {})
+            }
         self._executor = Executor(n_jobs, **options)
         return n_jobs
 
     def submit(self, func: Any, callback: Any = None) -> Any:
-        """Make a batch a task; returns its future."""
+        """Submit a batch as a task, and return its future."""
         assert self._executor is not None
         try:
             packed = self._packer.pack(func)
-        except errors.ZrayError as error:  # joblib also submits from callbacks, which can't raise.
+        except errors.ZrayError as error:  # joblib also submits from callbacks, which cannot raise.
             future: Future[Any] = Future()
             future.set_exception(error)
         else:
@@ -141,18 +143,18 @@ class ZrayBackend(AutoBatchingMixin, _Backend):  # type: ignore[misc]
         return out.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        """Stop what runs: a call has raised, or nobody wants the results."""
+        """Cancel all batches, because a call has raised or the results are no longer needed."""
         assert self._executor is not None
         self._executor.abort()
         if ensure_ready:
             self.configure(self.parallel.n_jobs, self.parallel, **self._of_parallel)
 
     def stop_call(self) -> None:
-        """Forget the copies of large arguments: before the next call these may be changed."""
+        """Drop the stored copies of large arguments, which may change before the next call."""
         self._packer = Packer()
 
     def terminate(self) -> None:
-        """Forget what a call of Parallel has left."""
+        """Release the resources of a Parallel call."""
         if self._executor is not None:
             self._executor.shutdown(wait=False)
             self._executor = None
@@ -160,10 +162,10 @@ class ZrayBackend(AutoBatchingMixin, _Backend):  # type: ignore[misc]
         self.reset_batch_stats()
 
     def get_nested_backend(self) -> tuple[Any, int | None]:
-        """Return what runs the calls of joblib inside of a task."""
+        """Return the backend for joblib calls inside a task."""
         level = (self.nesting_level or 0) + 1
-        given = self._task_options().get("num_cpus", 1)
-        cpus = 1 if given == "auto" else int(given)
+        num_cpus = self._task_options().get("num_cpus", 1)
+        cpus = 1 if num_cpus == "auto" else int(num_cpus)
         if cpus <= 1 or level > 1:
             return SequentialBackend(nesting_level=level), None
         threads = _OwnThreads(nesting_level=level)
@@ -172,11 +174,11 @@ class ZrayBackend(AutoBatchingMixin, _Backend):  # type: ignore[misc]
 
 
 def register() -> None:
-    """Make "zray" a backend of joblib's, for parallel_config(backend="zray")."""
+    """Register the joblib backend "zray", for use with ``parallel_config(backend="zray")``."""
     joblib.register_parallel_backend("zray", ZrayBackend)
 
 
 def register_ray() -> None:
-    """Do as register(), also under Ray's name, "ray"."""
+    """Register the backend under both "zray" and Ray's name, "ray"."""
     register()
     joblib.register_parallel_backend("ray", ZrayBackend)

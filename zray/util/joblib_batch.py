@@ -1,10 +1,10 @@
 """Pickles a batch of joblib's calls with the array semantics of joblib's process backend.
 
-What    An array that is backed by a numpy.memmap is sent as a reference to its file, so writes
-        reach the caller. Another large array goes to the object store once for all batches. Both
-        rules apply at any depth: in containers, attributes, closures and DataFrames.
-Never   maps a file on another host, where writes could be lost:
-        such a worker gets a read-only copy.
+An array that is backed by a numpy.memmap is sent as a reference to its file, so writes reach the
+caller. Any other large array is put in the object store once for all batches. Both rules apply at
+any depth: in containers, attributes, closures and DataFrames.
+
+A worker on another host gets a read-only copy of a memmap, because its writes could be lost.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ _ByValuePickler: Any = by_value_pickler()
 
 
 class PackedBatch(NamedTuple):
-    """The pickle of a batch, and what must outlive its journey."""
+    """A pickled batch, and the references that must stay alive until it has run."""
 
     data: bytes
     keepalive_refs: list[Any]
 
     def digest(self) -> str:
-        """Return a hash of the calls, and of which large arrays they take."""
+        """Return a hash of the calls and of the ids of their large arrays."""
         ids = b"".join(ref.id for ref in self.keepalive_refs)
         return hashlib.blake2b(self.data + ids, digest_size=16).hexdigest()
 
@@ -82,12 +82,12 @@ class Packer:
 
     @cached_property
     def has_other_hosts(self) -> bool:
-        """Whether a batch may run on a host that can't map this host's files."""
+        """Whether a batch may run on a host that cannot map this host's files."""
         hosts = {node["NodeManagerHostname"] for node in state.nodes() if node["Alive"]}
         return hosts != {socket.gethostname()}
 
     def pack(self, batch: Any) -> tuple[Any, ...]:
-        """Return a batch or initializer, then its large arrays. Raises SerializationError."""
+        """Return a packed batch or initializer, followed by the refs of its large arrays."""
         shared: dict[Any, int] = {}
 
         def pickler(*args: Any, **options: Any) -> _Pickler:
@@ -109,8 +109,8 @@ class Packer:
         """Return the ref of an array's copy in the object store."""
         key = id(array)
         if key not in self._stored:
-            watch = weakref.ref(array, lambda _gone: self._stored.pop(key, None))
-            self._stored[key] = watch, api.put(array)
+            weak = weakref.ref(array, lambda _gone: self._stored.pop(key, None))
+            self._stored[key] = weak, api.put(array)
         return self._stored[key][1]
 
 
@@ -180,7 +180,7 @@ def _file_id(path: str) -> _FileId | None:
 
 
 class _Unpickler(pickle.Unpickler):
-    """Calls its own methods where the pickle names them."""
+    """An unpickler that binds the methods that the pickle names to itself."""
 
     def __init__(self, data: bytes, shared: Sequence[Any]) -> None:
         super().__init__(io.BytesIO(data))
@@ -195,7 +195,6 @@ class _Unpickler(pickle.Unpickler):
         return super().find_class(module, name)
 
     def shared(self, index: int) -> Any:
-        """Return a large array."""
         return self._shared[index]
 
     def view(self, mapping: _Mapping, view: _View, fallback: Any) -> Any:
@@ -232,9 +231,9 @@ _initialized: set[str] = set()
 
 
 def run_batch(initializer: tuple[Any, ...] | None, batch: PackedBatch, *shared: Any) -> Any:
-    """Run a batch. The large arrays were passed as refs, so the task has waited for them.
+    """Run a batch. The large arrays are passed as refs, so they are ready when the task starts.
 
-    A get() in here would release this CPU to another worker, which had to import everything again.
+    A get() here would release the CPU to a new worker, which would have to import everything.
     """
     if initializer is not None and (digest := initializer[0].digest()) not in _initialized:
         packed, *refs = initializer

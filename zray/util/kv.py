@@ -1,8 +1,7 @@
-"""The key-value table of the GCS, for small things that programs agree on.
+"""The key-value store of the GCS, for small values that programs share.
 
-What    put, get, delete, exists and keys; values are bytes. On a node that stays they outlive
-        their driver, and a restart of the node in the same directory.
-Never   pickles: what is stored is what was given.
+Values are bytes and are never pickled. On a persistent node they outlive the driver, and they
+survive a restart of the node in the same directory.
 """
 
 from __future__ import annotations
@@ -20,25 +19,25 @@ _check = partial(check_size, refusal=GcsError)
 
 
 def _ask(op: str, key: str | bytes, namespace: str, *rest: Any) -> Any:
-    """Ask the node, of nothing that is longer than a key may be."""
-    short = "store a hash of a longer name instead"
-    _check("a key of the key-value table", key, OPTION_BYTES_MAX, instead=short)
-    _check("a namespace", namespace, OPTION_BYTES_MAX, instead=short)
+    """Check the size of the key and the namespace, and send a request to the node."""
+    advice = "store a hash of a longer name instead"
+    _check("a key of the key-value table", key, OPTION_BYTES_MAX, instead=advice)
+    _check("a namespace", namespace, OPTION_BYTES_MAX, instead=advice)
     packed = key.encode() if isinstance(key, str) else key
     return _global_state.runtime().rpc.request(messages.KV, op, [namespace, packed, *rest])
 
 
 def put(key: str | bytes, value: bytes, *, namespace: str = "", overwrite: bool = True) -> bool:
-    """Store a value; returns whether the key is new.
+    """Store a value, and return whether the key is new.
 
     Args:
-        key: at most 500 bytes together with the namespace.
-        value: the bytes to keep, at most 64 MiB.
-        namespace: keys of different namespaces never meet.
-        overwrite: False keeps what is there.
+        key: the key, which may have at most 500 bytes together with the namespace.
+        value: the value, at most 64 MiB.
+        namespace: the namespace of the key. Namespaces are independent of each other.
+        overwrite: if false, keep an existing value.
 
     Raises:
-        GcsError: the key or the value is too long, or can't be stored.
+        GcsError: the key or the value is too long, or cannot be stored.
     """
     if not isinstance(value, bytes):
         raise TypeError(f"a value of the key-value table is bytes, not {type(value).__name__}")
@@ -48,24 +47,24 @@ def put(key: str | bytes, value: bytes, *, namespace: str = "", overwrite: bool 
 
 
 def get(key: str | bytes, *, namespace: str = "") -> bytes | None:
-    """Return the value of a key, None where there is none."""
+    """Return the value of a key, or None if the key does not exist."""
     value: bytes | None = _ask("get", key, namespace)
     return value
 
 
 def delete(key: str | bytes, *, namespace: str = "") -> bool:
-    """Remove a key; returns whether it was there."""
-    gone: bool = _ask("delete", key, namespace)
-    return gone
+    """Delete a key, and return whether it existed."""
+    existed: bool = _ask("delete", key, namespace)
+    return existed
 
 
 def exists(key: str | bytes, *, namespace: str = "") -> bool:
-    """Return whether a key has a value."""
-    there: bool = _ask("exists", key, namespace)
-    return there
+    """Return whether a key exists."""
+    is_present: bool = _ask("exists", key, namespace)
+    return is_present
 
 
 def keys(prefix: str | bytes = b"", *, namespace: str = "") -> list[bytes]:
-    """Return the keys that begin with a prefix, in order."""
-    found: list[bytes] = _ask("keys", prefix, namespace)
-    return found
+    """Return the keys that start with a prefix, in sorted order."""
+    matches: list[bytes] = _ask("keys", prefix, namespace)
+    return matches

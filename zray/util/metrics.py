@@ -1,8 +1,8 @@
-"""Figures of your own: Counter, Gauge and Histogram, as Ray has them.
+"""Application metrics with Ray's API: Counter, Gauge and Histogram.
 
-What    Tasks, actors and drivers change them; the node adds them up, and `/metrics` of
-        `zray-node dashboard` gives them to Prometheus as zray_NAME.
-Never   waits for the node: a change arrives there half a second later.
+Tasks, actors and drivers update them without blocking, and the updates reach the node within half a
+second. The node aggregates them, and `zray-node dashboard` serves them to Prometheus at `/metrics`
+as zray_NAME.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ _NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
 
 
 class Metric:
-    """What the three have in common. It may be made before zray.init(), and goes to tasks.
+    """The base class of metrics. A metric can be created before zray.init() and passed to tasks.
 
     Args:
-        name: letters, digits and underscores.
-        description: for people.
-        tag_keys: the names of its tags; each change gives all of them a value, of which 500
-            characters count.
+        name: the metric's name, made of letters, digits and underscores.
+        description: the help text.
+        tag_keys: the names of the tags. Every update must give each tag a value, which is truncated
+            to 500 characters.
 
     Raises:
-        ValueError: the name, or that of a tag, is none that Prometheus takes.
-        TypeError: tag_keys is no tuple of strings.
+        ValueError: the name of the metric or of a tag is not valid for Prometheus.
+        TypeError: tag_keys is not a tuple of strings.
     """
 
     def __init__(
@@ -36,28 +36,32 @@ class Metric:
     ) -> None:
         keys: Any = tag_keys or ()
         if not isinstance(keys, tuple) or not all(isinstance(key, str) for key in keys):
-            raise TypeError(f"tag_keys is a tuple of strings, not {tag_keys!r}")
-        for each in (name, *keys):
-            if not _NAME.fullmatch(str(each)) or len(each) > METRIC_TEXT_MAX:
-                raise ValueError(f"{each!r} is no name of a metric or tag: letters, digits and _")
+            raise TypeError(f"tag_keys must be a tuple of strings, not {tag_keys!r}")
+        for label in (name, *keys):
+            if not _NAME.fullmatch(str(label)) or len(label) > METRIC_TEXT_MAX:
+                raise ValueError(
+                    f"{label!r} is not a valid metric or tag name: use letters, digits and _"
+                )
         if len(keys) > METRIC_TAGS_MAX:
-            raise ValueError(f"{name} has {len(keys)} tags: {METRIC_TAGS_MAX} are the most")
+            raise ValueError(f"{name} has {len(keys)} tags: the limit is {METRIC_TAGS_MAX}")
         self._name = name
         self._description = str(description or "")
         self._tag_keys = keys
         self._default_tags: dict[str, str] = {}
 
     def set_default_tags(self, default_tags: Mapping[str, str]) -> Metric:
-        """Give tags values for all changes that do not say otherwise; returns the metric.
+        """Set the tag values that updates use by default, and return the metric.
 
-        Raises ValueError for a tag that it does not have, TypeError for a value that is no string.
+        Raises:
+            ValueError: a tag is not in ``tag_keys``.
+            TypeError: a value is not a string.
         """
         self._default_tags = self._checked(default_tags)
         return self
 
     @property
     def info(self) -> dict[str, Any]:
-        """Its name, description, tag_keys and default_tags."""
+        """The metric's name, description, tag_keys and default_tags."""
         return {
             "name": self._name,
             "description": self._description,
@@ -71,40 +75,34 @@ class Metric:
                 known = ", ".join(self._tag_keys) or "none"
                 raise ValueError(f"{self._name} has no tag {key!r}; it has {known}")
             if not isinstance(value, str):
-                raise TypeError(f"the tag {key!r} of {self._name} is a string, not {value!r}")
+                raise TypeError(f"the tag {key!r} of {self._name} must be a string, not {value!r}")
         return dict(tags)
 
     def _tags(self, tags: Mapping[str, str] | None) -> dict[str, str]:
-        """Return all tags in the order of their keys."""
-        given = {**self._default_tags, **self._checked(tags or {})}
-        missing = [key for key in self._tag_keys if key not in given]
+        """Return the values of all tags, in the order of tag_keys."""
+        merged = {**self._default_tags, **self._checked(tags or {})}
+        missing = [key for key in self._tag_keys if key not in merged]
         if missing:
             raise ValueError(f"{self._name} needs a value for its tags {', '.join(missing)}")
-        return {key: given[key] for key in self._tag_keys}
+        return {key: merged[key] for key in self._tag_keys}
 
 
 class Counter(Metric):
-    """A sum that only grows, over all processes: zray_NAME_total."""
+    """A sum over all processes that only increases. It is exported as zray_NAME_total."""
 
     def inc(self, value: float = 1.0, tags: Mapping[str, str] | None = None) -> None:
-        """Add to it.
-
-        Raises ValueError where the value is not above 0, or a tag is missing.
-        """
+        """Add a value. Raise ValueError if it is not positive or a tag is missing."""
         if not value > 0:
-            raise ValueError(f"a counter grows: inc({value!r}) is refused")
+            raise ValueError(f"a counter can only grow: inc({value!r}) needs a value above 0")
         all_tags = self._tags(tags)
         _global_state.runtime().metrics.count(self._name, self._description, all_tags, float(value))
 
 
 class Gauge(Metric):
-    """A value that goes up and down. Of several processes the last one counts: give them tags."""
+    """A value that can go up and down. The last write wins, so tag it per process if needed."""
 
     def set(self, value: float | None, tags: Mapping[str, str] | None = None) -> None:
-        """Set it; None changes nothing.
-
-        Raises ValueError where a tag is missing.
-        """
+        """Set the gauge, unless the value is None. Raise ValueError if a tag is missing."""
         if value is not None:
             all_tags = self._tags(tags)
             _global_state.runtime().metrics.set(
@@ -113,15 +111,13 @@ class Gauge(Metric):
 
 
 class Histogram(Metric):
-    """How many values lie below each of some boundaries, over all processes.
+    """A distribution of values over all processes, counted in buckets.
 
     Args:
-        name: as for all metrics.
-        description: the same.
-        boundaries: above 0, and rising.
-        tag_keys: as for all metrics.
+        boundaries: the upper bounds of the buckets. The other arguments are those of Metric.
 
-    Raises ValueError where boundaries are missing, not above 0 or do not rise.
+    Raises:
+        ValueError: the boundaries are missing, not positive or not strictly increasing.
     """
 
     def __init__(
@@ -132,18 +128,15 @@ class Histogram(Metric):
         tag_keys: tuple[str, ...] | None = None,
     ) -> None:
         super().__init__(name, description, tag_keys)
-        given = [float(each) for each in boundaries or ()]
-        if not given or not all(each > 0 for each in given) or given != sorted(set(given)):
-            raise ValueError(f"boundaries are numbers above 0 that rise, not {boundaries!r}")
-        if len(given) > METRIC_BUCKETS_MAX:
-            raise ValueError(f"{name} has {len(given)} boundaries: {METRIC_BUCKETS_MAX} at most")
-        self.boundaries = given
+        bounds = [float(bound) for bound in boundaries or ()]
+        if not bounds or not all(bound > 0 for bound in bounds) or bounds != sorted(set(bounds)):
+            raise ValueError(f"boundaries must be increasing numbers above 0, not {boundaries!r}")
+        if len(bounds) > METRIC_BUCKETS_MAX:
+            raise ValueError(f"{name} has {len(bounds)} boundaries: {METRIC_BUCKETS_MAX} at most")
+        self.boundaries = bounds
 
     def observe(self, value: float, tags: Mapping[str, str] | None = None) -> None:
-        """Add a value.
-
-        Raises ValueError where a tag is missing.
-        """
+        """Record a value. Raise ValueError if a tag is missing."""
         all_tags, runtime = self._tags(tags), _global_state.runtime()
         runtime.metrics.observe(
             self._name, self._description, all_tags, float(value), boundaries=self.boundaries

@@ -1,8 +1,7 @@
-"""Pool: multiprocessing.Pool, with actors for processes.
+"""A replacement for multiprocessing.Pool whose workers are actors.
 
-What    Pool with apply, map, starmap, imap and their async and unordered kinds; AsyncResult. A
-        chunk of calls goes to whichever actor is idle, so that a slow chunk delays no other.
-Never   holds a thread of its own: the thread of ObjectRef.future() hands out the next chunk.
+Each chunk of calls goes to the next idle actor, so a slow chunk delays no other. The pool has no
+thread of its own: the callback of ObjectRef.future() dispatches the next chunk.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ from zray.state import cluster_resources
 Call = tuple[tuple[Any, ...], dict[str, Any]]
 TimeoutError = multiprocessing.TimeoutError
 JoinableQueue = multiprocessing.JoinableQueue
-"""Of this machine's processes: workers of a Pool share a zray.util.queue.Queue instead."""
+"""This queue works only on one machine. Pool workers should share a zray.util.queue.Queue."""
 
 _CHUNKS_PER_WORKER = 4
-"""As multiprocessing does: enough chunks to even out, few enough to cost little."""
+"""The same as in multiprocessing: enough chunks to balance the load at little cost."""
 
 
 class _Failed:
-    """In a chunk's results: the call raised."""
+    """The result of a call that raised."""
 
     def __init__(self, encoded: bytes) -> None:
         self.encoded = encoded
@@ -41,13 +40,13 @@ class _Failed:
 
 
 class _PoolWorker:
-    """The actor: one process of the pool."""
+    """The actor that serves as one worker of the pool."""
 
     def __init__(self, initializer: Callable[..., Any] | None, initargs: tuple[Any, ...]) -> None:
         self._module = getattr(initializer, "__module__", None)
         self._seen = _globals_of(initializer)
         self._set: dict[str, Any] = {}
-        """Global variables that the initializer has set."""
+        """The global variables that the initializer has set."""
         if initializer is not None:
             before = dict(self._seen)
             initializer(*initargs)
@@ -58,30 +57,31 @@ class _PoolWorker:
             }
 
     def run(self, function: Callable[..., Any], calls: list[Call]) -> list[Any]:
-        """Return what each call returns, or how it failed: one failure spoils no neighbour."""
+        """Return each call's result or error. A failure does not affect the other calls."""
         results: list[Any] = []
         if self._set and getattr(function, "__module__", None) == self._module:
-            seen = _globals_of(function)
-            if seen is not self._seen:  # What the program itself defines arrives with its own.
-                seen.update(self._set)
+            function_globals = _globals_of(function)
+            # A function pickled by value has its own globals.
+            if function_globals is not self._seen:
+                function_globals.update(self._set)
         for args, kwargs in calls:
             try:
                 results.append(function(*args, **kwargs))
             except Exception as error:
-                where = getattr(function, "__qualname__", repr(function))
-                results.append(_Failed(encode_exception(error, where=where, pid=os.getpid())))
+                name = getattr(function, "__qualname__", repr(function))
+                results.append(_Failed(encode_exception(error, where=name, pid=os.getpid())))
         return results
 
 
 def _globals_of(function: Any) -> dict[str, Any]:
-    """Return the global variables that a function or method sees; {} where it is neither."""
+    """Return the globals of a function or method, or {} for any other callable."""
     function = getattr(function, "__func__", function)
-    found: dict[str, Any] = getattr(function, "__globals__", {})
-    return found
+    variables: dict[str, Any] = getattr(function, "__globals__", {})
+    return variables
 
 
 class _Chunk:
-    """Calls that go to one worker together."""
+    """A group of calls that are sent to one worker together."""
 
     def __init__(
         self, function: Callable[..., Any], calls: list[Any], finished: Callable[[list[Any]], None]
@@ -92,7 +92,7 @@ class _Chunk:
 
 
 class AsyncResult:
-    """What apply_async and the like return: a result that will be."""
+    """The pending result of apply_async(), map_async() or starmap_async()."""
 
     def __init__(
         self,
@@ -116,7 +116,7 @@ class AsyncResult:
     def _receive(self, position: int, results: list[Any]) -> None:
         with self._lock:
             if self._done.is_set():
-                return  # One has failed: what the others return is not wanted any more.
+                return  # An earlier chunk has failed.
             self._parts[position] = results
             self._left -= 1
             failed = next((value for value in results if isinstance(value, _Failed)), None)
@@ -130,7 +130,7 @@ class AsyncResult:
     def _settle(self) -> None:
         self._values = [value for part in self._parts for value in part]
         self._parts = []
-        # Set first: a callback may ask this very object.
+        # Set this first, because a callback may query this object.
         self._done.set()
         if self._error is not None:
             if self._error_callback is not None:
@@ -142,23 +142,24 @@ class AsyncResult:
         return self._values[0] if self._single else self._values
 
     def wait(self, timeout: float | None = None) -> None:
-        """Wait until the result is there, at most ``timeout`` seconds."""
+        """Wait until the result is available, or until ``timeout`` seconds have passed."""
         self._done.wait(seconds(timeout, may_be_over=True))
 
     def ready(self) -> bool:
-        """Return whether the result is there."""
+        """Return whether the result is available."""
         return self._done.is_set()
 
     def successful(self) -> bool:
-        """Return whether no call raised. Raises ValueError where the result is not there yet."""
+        """Return whether all calls succeeded. Raise ValueError if the result is not ready."""
         if not self.ready():
             raise ValueError(f"{self!r} is not ready")
         return self._error is None
 
     def get(self, timeout: float | None = None) -> Any:
-        """Return the result, or raise what the first failed call raised.
+        """Return the result, or raise the error of the first failed call.
 
-        Raises multiprocessing.TimeoutError where it is not there after ``timeout`` seconds.
+        Raises:
+            multiprocessing.TimeoutError: the result is not ready after ``timeout`` seconds.
         """
         if not self._done.wait(seconds(timeout, may_be_over=True)):
             raise TimeoutError(f"no result within {timeout} s")
@@ -168,7 +169,7 @@ class AsyncResult:
 
 
 class ResultIterator:
-    """What imap and imap_unordered return: results as they come, items taken as they go."""
+    """The iterator that imap() and imap_unordered() return. It reads its input lazily."""
 
     def __init__(
         self,
@@ -221,9 +222,10 @@ class ResultIterator:
         return self.next()
 
     def next(self, timeout: float | None = None) -> Any:
-        """Return the next result; raises what its call raised, and goes on after it.
+        """Return the next result, or raise its error. Iteration can continue after an error.
 
-        Raises multiprocessing.TimeoutError where it is not there after ``timeout`` seconds.
+        Raises:
+            multiprocessing.TimeoutError: the result is not ready after ``timeout`` seconds.
         """
         timeout = seconds(timeout, may_be_over=True)
         if not self._ready:
@@ -252,28 +254,29 @@ class ResultIterator:
 
 
 def _begin_session(address: str | None, processes: int | None) -> None:
-    """Call init(); a node that only this program will use has a CPU for each process."""
+    """Call init(). If that starts an embedded node, give it one CPU per process."""
     from zray.launch import config, discovery
 
-    place = discovery.find(config.resolve({"address": address}), {})
-    if processes is None or place.directory is not None or "cluster" in place.settings:
+    choice = discovery.find(config.resolve({"address": address}), {})
+    if processes is None or choice.directory is not None or "cluster" in choice.settings:
         _global_state.init(address)
     else:
         _global_state.init("local", num_cpus=processes)
 
 
 class Pool:
-    """A pool of worker processes.
+    """A pool of worker processes, with the API of multiprocessing.Pool.
 
     Args:
-        processes: how many; None: as many as the cluster has CPUs. A node that starts for this
-            pool has as many CPUs.
-        initializer: called in each worker before its first call, with ``initargs``.
-        initargs: its arguments.
-        maxtasksperchild: chunks after which a worker is replaced; None: never.
-        context: only None: zray starts its workers in its own way.
-        ray_address: address for zray.init(), where it has not been called.
-        ray_remote_args: options of the workers' actors.
+        processes: the number of workers. The default is the number of CPUs in the cluster. If the
+            pool starts a node, that node gets this many CPUs.
+        initializer: a function that each worker calls when it starts.
+        initargs: the arguments of ``initializer``.
+        maxtasksperchild: the number of chunks after which a worker is replaced. By default workers
+            are never replaced.
+        context: must be None, because zray starts the workers itself.
+        ray_address: the address for zray.init(), if that has not been called yet.
+        ray_remote_args: options for the worker actors.
     """
 
     def __init__(
@@ -313,7 +316,7 @@ class Pool:
     def _new_worker(self) -> Any:
         return remote(_PoolWorker).options(**self._options).remote(*self._setup)
 
-    # -- handing out -----------------------------------------------------------------------------
+    # -- dispatching -----------------------------------------------------------------------------
 
     def _submit(self, chunk: _Chunk) -> None:
         with self._changed:
@@ -333,7 +336,7 @@ class Pool:
         try:
             ref = self._workers[position].run.remote(chunk.function, chunk.calls)
         except Exception as error:
-            # An argument that can't be pickled is the fault of its call, and told by its result.
+            # An unpicklable argument fails only its own chunk.
             self._ended(chunk, position, [_failed(error)] * len(chunk.calls))
             return
 
@@ -351,7 +354,7 @@ class Pool:
         self._calls[position] += 1
         if self._calls[position] == self._calls_max and not self._closed:
             self._calls[position] = 0
-            self._workers[position] = self._new_worker()  # The old one ends with its handle.
+            self._workers[position] = self._new_worker()  # The old actor exits with its handle.
         with self._changed:
             self._idle.append(position)
             self._under_way -= 1
@@ -367,7 +370,7 @@ class Pool:
         if chunksize is None:
             chunksize = max(1, -(-len(calls) // (_CHUNKS_PER_WORKER * len(self._workers))))
         _check_count("chunksize", chunksize)
-        return [calls[at : at + chunksize] for at in range(0, len(calls), chunksize)]
+        return [calls[start : start + chunksize] for start in range(0, len(calls), chunksize)]
 
     def _start(
         self,
@@ -387,7 +390,7 @@ class Pool:
             self._submit(_Chunk(function, calls, finished))
         return result
 
-    # -- one call ----------------------------------------------------------------------------------
+    # -- single calls ----------------------------------------------------------------------------
 
     def apply(
         self,
@@ -397,7 +400,7 @@ class Pool:
         *,
         kwds: dict[str, Any] | None = None,
     ) -> Any:
-        """Call func(*args, **kwargs) in a worker and return what it returns."""
+        """Call ``func(*args, **kwargs)`` in a worker, and return its result."""
         return self.apply_async(func, args, kwargs, kwds=kwds).get()
 
     def apply_async(
@@ -410,20 +413,20 @@ class Pool:
         *,
         kwds: dict[str, Any] | None = None,
     ) -> AsyncResult:
-        """Call func(*args, **kwargs) in a worker; returns at once.
+        """Start ``func(*args, **kwargs)`` in a worker, and return an AsyncResult.
 
-        Callbacks get the result or the error, in a thread of zray's: they must not take long.
-        ``kwds`` is the standard library's name for ``kwargs``.
+        The callbacks receive the result or the error. They run in a zray thread and must return
+        quickly. ``kwds`` is the standard library's name for ``kwargs``.
         """
         chunk = [(tuple(args), {**(kwargs or {}), **(kwds or {})})]
         return self._start(func, [chunk], True, callback, error_callback)
 
-    # -- many calls --------------------------------------------------------------------------------
+    # -- maps ------------------------------------------------------------------------------------
 
     def map(
         self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int | None = None
     ) -> list[Any]:
-        """Return func(item) for each item, in order."""
+        """Return the list of ``func(item)`` for each item, in order."""
         values: list[Any] = self.map_async(func, iterable, chunksize).get()
         return values
 
@@ -435,7 +438,7 @@ class Pool:
         callback: Callable[[list[Any]], Any] | None = None,
         error_callback: Callable[[BaseException], Any] | None = None,
     ) -> AsyncResult:
-        """Call func(item) for each item; returns at once."""
+        """Start map(), and return an AsyncResult."""
         calls: list[Call] = [((item,), {}) for item in iterable]
         return self._start(func, self._chunks(calls, chunksize), False, callback, error_callback)
 
@@ -445,7 +448,7 @@ class Pool:
         iterable: Iterable[Iterable[Any]],
         chunksize: int | None = None,
     ) -> list[Any]:
-        """Return func(*item) for each item, in order."""
+        """Return the list of ``func(*item)`` for each item, in order."""
         values: list[Any] = self.starmap_async(func, iterable, chunksize).get()
         return values
 
@@ -457,14 +460,14 @@ class Pool:
         callback: Callable[[list[Any]], Any] | None = None,
         error_callback: Callable[[BaseException], Any] | None = None,
     ) -> AsyncResult:
-        """Call func(*item) for each item; returns at once."""
+        """Start starmap(), and return an AsyncResult."""
         calls: list[Call] = [(tuple(item), {}) for item in iterable]
         return self._start(func, self._chunks(calls, chunksize), False, callback, error_callback)
 
     def imap(
         self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1
     ) -> ResultIterator:
-        """Yield func(item) for each item, in order; the iterable may be endless."""
+        """Yield ``func(item)`` for each item, in order. The iterable may be infinite."""
         self._check_running()
         _check_count("chunksize", chunksize)
         return ResultIterator(self, func, iterable, chunksize, ordered=True)
@@ -472,23 +475,23 @@ class Pool:
     def imap_unordered(
         self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1
     ) -> ResultIterator:
-        """Yield func(item) for each item as they come; the iterable may be endless."""
+        """Like imap(), but yield the results in order of completion."""
         self._check_running()
         _check_count("chunksize", chunksize)
         return ResultIterator(self, func, iterable, chunksize, ordered=False)
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- shutdown --------------------------------------------------------------------------------
 
     def _check_running(self) -> None:
         if self._closed:
             raise ValueError("Pool not running")
 
     def close(self) -> None:
-        """Take no more calls; those under way go on."""
+        """Stop accepting calls. Pending calls continue."""
         self._closed = True
 
     def terminate(self) -> None:
-        """End the workers at once; results that are not there never will be: errors instead."""
+        """Kill the workers immediately. Pending calls fail with an error."""
         self._closed = True
         with self._changed:
             dropped, workers = list(self._waiting), self._workers
@@ -497,12 +500,12 @@ class Pool:
         for worker in workers:
             if _global_state.is_initialized():
                 api.kill(worker)
-        gone = _failed(errors.TaskCancelledError("the pool was terminated"))
+        cancelled = _failed(errors.TaskCancelledError("the pool was terminated"))
         for chunk in dropped:
-            chunk.finished([gone] * len(chunk.calls))
+            chunk.finished([cancelled] * len(chunk.calls))
 
     def join(self) -> None:
-        """Wait until all calls have ended, then end the workers. Call close() first."""
+        """Wait for all calls to finish, and then stop the workers. Call close() first."""
         if not self._closed:
             raise ValueError("Pool is still running: close() or terminate() it first")
         with self._changed:
@@ -519,7 +522,7 @@ class Pool:
 
 def _check_count(name: str, count: Any) -> None:
     if isinstance(count, bool) or not isinstance(count, int) or count < 1:
-        raise ValueError(f"{name}={count!r}: it is 1 or more")
+        raise ValueError(f"{name}={count!r}: it must be 1 or more")
 
 
 def _failed(error: BaseException) -> _Failed:

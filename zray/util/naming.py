@@ -1,8 +1,4 @@
-"""Which named actors live.
-
-What    list_named_actors(), of this namespace or of all.
-Never   makes a handle: zray.get_actor(name, namespace) does.
-"""
+"""Lists named actors. zray.get_actor() returns a handle to one."""
 
 from __future__ import annotations
 
@@ -11,16 +7,16 @@ from zray.protocol import messages
 
 
 def list_named_actors(all_namespaces: bool = False) -> list[str] | list[dict[str, str]]:
-    """Return the names of the living actors that have one.
+    """Return the sorted names of the live named actors in the current namespace.
 
     Args:
-        all_namespaces: return a dict with "name" and "namespace" for each actor of every
-            namespace, instead of the names in this session's.
+        all_namespaces: if true, list all namespaces, and return a dict with "name" and "namespace"
+            for each actor.
     """
     runtime = _global_state.runtime()
-    found: list[list[str]] = runtime.rpc.request(
+    pairs: list[list[str]] = runtime.rpc.request(
         messages.LIST_NAMED, None if all_namespaces else runtime.job.namespace
     )
     if all_namespaces:
-        return [{"name": name, "namespace": namespace} for namespace, name in sorted(found)]
-    return sorted(name for _namespace, name in found)
+        return [{"name": name, "namespace": namespace} for namespace, name in sorted(pairs)]
+    return sorted(name for _namespace, name in pairs)

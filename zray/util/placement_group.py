@@ -1,9 +1,8 @@
-"""Placement groups: resources reserved on one or several nodes, all of them or none.
+"""Placement groups: atomic reservations of resources on one or more nodes (gang scheduling).
 
-What    placement_group() asks for one; tasks and actors run in it by
-        scheduling_strategy=PlacementGroupSchedulingStrategy(group). It ends with
-        remove_placement_group(), or with its driver, unless it is detached.
-Never   waits but in wait() and in get() of ready().
+Tasks and actors run in a group through
+``scheduling_strategy=PlacementGroupSchedulingStrategy(group)``. A group lasts until
+remove_placement_group() or, unless it is detached, until its driver exits.
 """
 
 from __future__ import annotations
@@ -40,18 +39,17 @@ _LOOK_AGAIN_S = 0.05
 
 
 class _GroupId(bytes):
-    """The bytes of an id, with the method that Ray's programs call."""
+    """The bytes of an id, with the binary() method that Ray programs call."""
 
     def binary(self) -> bytes:
-        """Return them."""
         return bytes(self)
 
 
 class PlacementGroup:
-    """A handle of a placement group; travels like any value.
+    """A handle to a placement group. It can be passed to tasks and actors.
 
     Args:
-        identity: 16 bytes.
+        identity: the group's 16-byte id.
     """
 
     __slots__ = ("id",)
@@ -61,29 +59,29 @@ class PlacementGroup:
 
     @staticmethod
     def empty() -> PlacementGroup:
-        """Return a handle of no group."""
+        """Return a handle that refers to no group."""
         return PlacementGroup(b"")
 
     @property
     def is_empty(self) -> bool:
-        """Whether it is a handle of no group."""
+        """Whether this handle refers to no group."""
         return not self.id
 
     @property
     def bundle_specs(self) -> list[dict[str, float]]:
-        """What each bundle holds; [] of a group that is gone."""
+        """The resources of each bundle, or [] if the group has been removed."""
         return [_amounts(bundle) for bundle in bundles_of(_global_state.runtime(), self.id)]
 
     @property
     def bundle_count(self) -> int:
-        """How many bundles it has."""
+        """The number of bundles."""
         return len(self.bundle_specs)
 
     def ready(self) -> ObjectRef[PlacementGroup]:
-        """Return a ref that is there when all bundles are; its value is this handle.
+        """Return a ref that resolves to this handle when all bundles are reserved.
 
-        Of a group that has lost a node it is there when the bundles are placed anew. get() of it
-        raises TaskPlacementGroupRemovedError where the group was removed before.
+        If the group has lost a node, the ref resolves when the bundles have been placed again.
+        Getting it raises TaskPlacementGroupRemovedError if the group is removed first.
         """
         if self.is_empty:
             return zray.put(self)
@@ -91,18 +89,16 @@ class PlacementGroup:
         return _is_ready.options(scheduling_strategy=strategy).remote(self)
 
     def wait(self, timeout_seconds: float = 30) -> bool:
-        """Wait until all bundles are there; returns whether they are.
+        """Wait until all bundles are reserved, and return False if the timeout expires first.
 
-        Args:
-            timeout_seconds: how long to wait.
-
-        Raises TaskPlacementGroupRemovedError where the group is removed.
+        Raises:
+            TaskPlacementGroupRemovedError: the group has been removed.
         """
-        patience_s, is_there = seconds(timeout_seconds, "timeout_seconds"), self.ready()
+        timeout_s, ready_ref = seconds(timeout_seconds, "timeout_seconds"), self.ready()
         try:
-            zray.get(is_there, timeout=patience_s)
+            zray.get(ready_ref, timeout=timeout_s)
         except errors.GetTimeoutError:
-            zray.cancel(is_there)  # Who waits again and again leaves no tasks behind.
+            zray.cancel(ready_ref)  # Repeated waits must not accumulate tasks.
             return False
         return True
 
@@ -121,19 +117,19 @@ class PlacementGroup:
 
 @zray.remote(num_cpus=0, max_retries=-1, name="PlacementGroup.ready")
 def _is_ready(group: PlacementGroup) -> PlacementGroup:
-    # It runs in any bundle. A group that has lost a node has others, and is not whole.
+    # This task runs in any bundle, so it can start while another bundle has lost its node.
     while not _is_whole(group):
         time.sleep(_LOOK_AGAIN_S)
     return group
 
 
 def _is_whole(group: PlacementGroup) -> bool:
-    """Return whether each bundle has a node that lives: the table hears of deaths a little late."""
+    """Return whether every bundle is on a live node. The table learns of a death slightly later."""
     row = placement_group_table(group)
     if row["state"] == "REMOVED":
-        return True  # Who asks is about to hear of that.
-    living = {node["NodeID"] for node in zray.nodes() if node["Alive"]}
-    return row["state"] == "CREATED" and living.issuperset(row["bundles_to_node_id"].values())
+        return True  # The caller gets the removal error shortly.
+    live_nodes = {node["NodeID"] for node in zray.nodes() if node["Alive"]}
+    return row["state"] == "CREATED" and live_nodes.issuperset(row["bundles_to_node_id"].values())
 
 
 def placement_group(
@@ -143,27 +139,30 @@ def placement_group(
     lifetime: str | None = None,
     bundle_label_selector: Sequence[Mapping[str, str]] | None = None,
 ) -> PlacementGroup:
-    """Reserve resources, all or none; returns at once.
+    """Request a placement group, and return its handle without waiting for the reservation.
+
+    Either all bundles are reserved or none.
 
     Args:
-        bundles: amounts by resource ("CPU", "GPU", "memory" or a custom one), one dict a bundle; a
-            bundle is reserved on one node.
-        strategy: "PACK" (few nodes) or "SPREAD" (many), as far as there is room; "STRICT_PACK"
-            (one node) or "STRICT_SPREAD" (a node each), or it waits.
-        name: get_placement_group() finds it by this, in the namespace of the session.
-        lifetime: "detached": it stays until it is removed; None: it ends with its driver, or with
-            the detached actor that has created it.
-        bundle_label_selector: labels that each bundle's node must have, as in label_selector.
+        bundles: one dict per bundle, which maps resource names ("CPU", "GPU", "memory" or custom)
+            to amounts. Each bundle is reserved on a single node.
+        strategy: "PACK" prefers few nodes and "SPREAD" many. "STRICT_PACK" requires one node for
+            all bundles and "STRICT_SPREAD" a separate node for each; both wait until that is
+            possible.
+        name: a name in the job's namespace, for get_placement_group().
+        lifetime: with "detached", the group lasts until it is removed. By default it ends with its
+            driver, or with the detached actor that created it.
+        bundle_label_selector: one label selector per bundle, which its node must match.
 
     Raises:
-        OptionError: an argument is none of these.
-        NameTakenError: there is a group of that name.
+        OptionError: an argument is invalid.
+        NameTakenError: a group with this name exists.
     """
     if strategy not in STRATEGIES:
         message = f"a strategy is one of {', '.join(STRATEGIES)}, not {strategy!r}"
         raise errors.OptionError(message, option="strategy")
     if lifetime not in (None, "detached", "non_detached"):
-        raise errors.OptionError("lifetime is None or 'detached'", option="lifetime")
+        raise errors.OptionError("lifetime must be None or 'detached'", option="lifetime")
     if not isinstance(name, str):
         raise errors.OptionError("name must be a string", option="name")
     selectors = [{}] * len(bundles) if bundle_label_selector is None else bundle_label_selector
@@ -173,7 +172,8 @@ def placement_group(
             option="bundles",
         )
     rows = [
-        [_units(bundle), _selector(each)] for bundle, each in zip(bundles, selectors, strict=True)
+        [_units(bundle), _selector(selector)]
+        for bundle, selector in zip(bundles, selectors, strict=True)
     ]
     check_size("a placement group", [name, rows], OPTION_BYTES_MAX, instead="make several")
     runtime = _global_state.runtime()
@@ -215,57 +215,59 @@ def _selector(selector: Mapping[str, str]) -> dict[str, str]:
 
 
 def remove_placement_group(placement_group: PlacementGroup) -> None:
-    """End a group: its tasks and actors are killed, what it held is free a moment later.
+    """Remove a placement group, and kill its tasks and actors. Its resources are freed shortly.
 
-    get() of their results raises TaskPlacementGroupRemovedError, calls of its actors
-    ActorPlacementGroupRemovedError. A group that is gone already is no error.
+    The group's tasks fail with TaskPlacementGroupRemovedError, and calls to its actors with
+    ActorPlacementGroupRemovedError. Removing a group twice is not an error.
     """
     _change("remove", [bytes(placement_group.id)])
 
 
 def get_placement_group(placement_group_name: str) -> PlacementGroup:
-    """Return the group of this name in the session's namespace.
+    """Return the placement group with this name in the job's namespace.
 
-    Raises ActorNotFoundError, a ValueError, where there is none, and TypeError for what is no name.
+    Raises:
+        ActorNotFoundError: there is no such group. It is also a ValueError.
+        TypeError: the name is not a string.
     """
     runtime = _global_state.runtime()
-    wanted: Any = placement_group_name
-    if not isinstance(wanted, str):
-        raise TypeError(f"get_placement_group() takes a name, not {wanted!r}")
-    check_size("a placement group's name", wanted, OPTION_BYTES_MAX, instead="shorten it")
-    found = runtime.rpc.request(
+    name: Any = placement_group_name
+    if not isinstance(name, str):
+        raise TypeError(f"get_placement_group() takes a name, not {name!r}")
+    check_size("a placement group's name", name, OPTION_BYTES_MAX, instead="shorten it")
+    reply = runtime.rpc.request(
         messages.GROUP, "find", [placement_group_name, runtime.job.namespace]
     )
-    if found is None:
+    if reply is None:
         raise errors.ActorNotFoundError(
             f"there is no placement group {placement_group_name!r} in namespace"
             f" {runtime.job.namespace!r}",
             name=placement_group_name,
             namespace=runtime.job.namespace,
         )
-    return PlacementGroup(found[0])
+    return PlacementGroup(reply[0])
 
 
 def get_current_placement_group() -> PlacementGroup | None:
-    """Return the group that the calling task or actor runs in; None where it runs in none."""
-    identity = zray.get_runtime_context().get_placement_group_id()
-    return None if identity is None else PlacementGroup(bytes.fromhex(identity))
+    """Return the placement group of the current task or actor, or None."""
+    group_id = zray.get_runtime_context().get_placement_group_id()
+    return None if group_id is None else PlacementGroup(bytes.fromhex(group_id))
 
 
 def placement_group_table(placement_group: PlacementGroup | None = None) -> dict[str, Any]:
-    """Return what is known of a group, or of all of them by their ids in hex.
+    """Return a dict that describes one placement group, or all groups by their ids in hex.
 
-    A row has "placement_group_id", "name", "strategy", "state" (PENDING, CREATED, RESCHEDULING or
-    REMOVED), "bundles" and "bundles_to_node_id" (each by index), "is_detached", and "problem": why
-    no nodes could hold it, or "".
+    The keys are "placement_group_id", "name", "strategy", "state" (PENDING, CREATED, RESCHEDULING
+    or REMOVED), "bundles" and "bundles_to_node_id" (both by bundle index), "is_detached" and
+    "problem". "problem" explains why the group cannot be placed, or is "".
     """
-    wanted = None if placement_group is None else placement_group.id
-    rows = _global_state.runtime().rpc.request(messages.GROUP, "rows", [wanted])
+    group_id = None if placement_group is None else placement_group.id
+    rows = _global_state.runtime().rpc.request(messages.GROUP, "rows", [group_id])
     table = {row["group"]: _row(row) for row in rows}
     if placement_group is None:
         return table
-    gone = {"placement_group_id": placement_group.id.hex(), "state": "REMOVED"}
-    return table.get(placement_group.id.hex(), gone)
+    removed = {"placement_group_id": placement_group.id.hex(), "state": "REMOVED"}
+    return table.get(placement_group.id.hex(), removed)
 
 
 def _row(row: dict[str, Any]) -> dict[str, Any]:
@@ -276,8 +278,8 @@ def _row(row: dict[str, Any]) -> dict[str, Any]:
         "strategy": row["strategy"],
         "state": row["state"],
         "is_detached": row["detached"],
-        "bundles": {index: _amounts(each["resources"]) for index, each in enumerate(bundles)},
-        "bundles_to_node_id": {index: each["node"] for index, each in enumerate(bundles)},
+        "bundles": {index: _amounts(bundle["resources"]) for index, bundle in enumerate(bundles)},
+        "bundles_to_node_id": {index: bundle["node"] for index, bundle in enumerate(bundles)},
         "problem": row["problem"],
     }
 
@@ -287,14 +289,13 @@ def _amounts(units: Mapping[str, int]) -> dict[str, float]:
 
 
 class _Module(ModuleType):
-    """This module, which can be called as the function of its name.
+    """Makes this module callable as its function placement_group().
 
-    Whoever imports zray.util.placement_group makes the module an attribute of zray.util, where
-    programs look for the function.
+    Importing zray.util.placement_group binds the module to the attribute of zray.util that programs
+    expect to be the function.
     """
 
     def __call__(self, *args: Any, **kwargs: Any) -> PlacementGroup:
-        """Make a group."""
         return placement_group(*args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:

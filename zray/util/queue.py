@@ -1,8 +1,6 @@
-"""Queue: a first-in-first-out queue that tasks, actors and drivers share.
+"""A FIFO queue that tasks, actors and drivers can share.
 
-What    Queue, with the methods of queue.Queue and async ones; it lives in an actor, goes along as
-        an argument, and ends with its last copy. Empty and Full are also queue.Empty and .Full.
-Never   polls: a blocked get() or put() waits inside the actor.
+The items are stored in an actor. A blocked get() or put() waits inside that actor, without polling.
 """
 
 from __future__ import annotations
@@ -18,19 +16,21 @@ from zray.options.timeout import seconds
 
 
 class Empty(queue.Empty):
-    """The queue has no item, or fewer than were asked for."""
+    """The queue has too few items. This is a subclass of queue.Empty."""
 
 
 class Full(queue.Full):
-    """The queue has no room."""
+    """The queue has too little free space. This is a subclass of queue.Full."""
 
 
 class Queue:
-    """A queue in an actor of its own.
+    """A FIFO queue with the methods of queue.Queue, and async variants of put() and get().
+
+    Pass it to tasks and actors as an argument. Its actor exits when the last copy is gone.
 
     Args:
-        maxsize: items it holds at most; 0 is without bound.
-        actor_options: options of its actor, such as a name to find it by.
+        maxsize: the maximum number of items, or 0 for no limit.
+        actor_options: options for the queue's actor, such as a name.
     """
 
     def __init__(self, maxsize: int = 0, actor_options: dict[str, Any] | None = None) -> None:
@@ -42,90 +42,92 @@ class Queue:
         return self.size()
 
     def size(self) -> int:
-        """Return how many items it holds now."""
+        """Return the current number of items."""
         count: int = api.get(self.actor.size.remote())
         return count
 
     def qsize(self) -> int:
-        """Return how many items it holds now."""
+        """Return the current number of items."""
         return self.size()
 
     def empty(self) -> bool:
-        """Return whether it holds no item now."""
+        """Return whether the queue is currently empty."""
         return self.size() == 0
 
     def full(self) -> bool:
-        """Return whether it has no room now."""
+        """Return whether the queue is currently full."""
         return 0 < self.maxsize <= self.size()
 
     # -- putting -------------------------------------------------------------------------------
 
     def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
-        """Add an item.
+        """Add an item to the queue.
 
         Args:
-            item: anything that can be pickled, refs too.
-            block: wait for room.
-            timeout: seconds to wait at most; None waits for ever.
+            item: any picklable value, including an ObjectRef.
+            block: whether to wait for free space.
+            timeout: the maximum time to wait, in seconds. None waits forever.
 
-        Raises Full where there is no room (in time).
+        Raises:
+            Full: the queue is full, and ``block`` is false or the timeout expired.
         """
         if not api.get(self.actor.put.remote(item, _patience(block, timeout))):
             raise Full("the queue is full")
 
     async def put_async(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
-        """Add an item, as put() does, without blocking the loop."""
+        """Add an item like put(), without blocking the event loop."""
         if not await self.actor.put.remote(item, _patience(block, timeout)):
             raise Full("the queue is full")
 
     def put_nowait(self, item: Any) -> None:
-        """Add an item; raises Full where there is no room now."""
+        """Add an item, or raise Full if the queue is full."""
         self.put(item, block=False)
 
     def put_nowait_batch(self, items: Iterable[Any]) -> None:
-        """Add all items or none; raises Full where there is no room for all."""
-        given = list(items)
-        if not api.get(self.actor.put_all.remote(given)):
-            raise Full(f"the queue has no room for {len(given)} items")
+        """Add all items atomically, or raise Full if they do not all fit."""
+        batch = list(items)
+        if not api.get(self.actor.put_all.remote(batch)):
+            raise Full(f"the queue has no room for {len(batch)} items")
 
     # -- getting -------------------------------------------------------------------------------
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:
-        """Take the oldest item.
+        """Remove and return the oldest item.
 
         Args:
-            block: wait for one.
-            timeout: seconds to wait at most; None waits for ever.
+            block: whether to wait for an item.
+            timeout: the maximum time to wait, in seconds. None waits forever.
 
-        Raises Empty where there is none (in time).
+        Raises:
+            Empty: the queue is empty, and ``block`` is false or the timeout expired.
         """
         return _only(api.get(self.actor.get.remote(_patience(block, timeout))))
 
     async def get_async(self, block: bool = True, timeout: float | None = None) -> Any:
-        """Take the oldest item, as get() does, without blocking the loop."""
+        """Remove and return the oldest item like get(), without blocking the event loop."""
         return _only(await self.actor.get.remote(_patience(block, timeout)))
 
     def get_nowait(self) -> Any:
-        """Take the oldest item; raises Empty where there is none now."""
+        """Remove and return the oldest item, or raise Empty if there is none."""
         return self.get(block=False)
 
     def get_nowait_batch(self, num_items: int) -> list[Any]:
-        """Take that many items or none; raises Empty where there are fewer."""
+        """Remove and return ``num_items`` items atomically, or raise Empty if there are fewer."""
         if isinstance(num_items, bool) or not isinstance(num_items, int):
-            raise TypeError(f"num_items={num_items!r}: it is an int")
+            raise TypeError(f"num_items={num_items!r}: it must be an int")
         if num_items < 0:
-            raise ValueError(f"num_items={num_items}: it is 0 or more")
+            raise ValueError(f"num_items={num_items}: it must be 0 or more")
         items: list[Any] | None = api.get(self.actor.get_all.remote(num_items))
         if items is None:
             raise Empty(f"the queue holds fewer than {num_items} items")
         return items
 
     def shutdown(self, force: bool = False, grace_period_s: float = 5.0) -> None:
-        """End the queue's actor; items in it are lost, and later calls raise ActorDiedError.
+        """Kill the queue's actor. Its items are lost, and later calls raise ActorDiedError.
 
         Args:
-            force: do not let calls under way end first.
-            grace_period_s: seconds for those.
+            force: if true, do not wait for blocked put() and get() calls.
+            grace_period_s: the maximum time to wait for those calls, in seconds.
         """
         if not force:
             api.wait([self.actor.settle.remote(grace_period_s)], timeout=grace_period_s)
@@ -133,20 +135,20 @@ class Queue:
 
 
 def _patience(block: bool, timeout: float | None) -> float | None:
-    """Return the seconds to wait: None for ever, 0 not at all."""
+    """Return the time to wait in seconds: None for no limit, and 0 for a non-blocking call."""
     if not block:
         return 0.0
     return seconds(timeout)
 
 
-def _only(found: list[Any]) -> Any:
-    if not found:
+def _only(items: list[Any]) -> Any:
+    if not items:
         raise Empty("the queue is empty")
-    return found[0]
+    return items[0]
 
 
 class _Items:
-    """The actor behind a Queue. Full and empty are answers, not errors with a traceback."""
+    """The actor of a Queue. It reports full and empty by return value, to avoid tracebacks."""
 
     def __init__(self, maxsize: int) -> None:
         self.maxsize = maxsize
@@ -156,15 +158,15 @@ class _Items:
     async def size(self) -> int:
         return self.items.qsize()
 
-    async def put(self, item: Any, patience_s: float | None) -> bool:
-        if patience_s == 0:
+    async def put(self, item: Any, timeout_s: float | None) -> bool:
+        if timeout_s == 0:
             if self.items.full():
                 return False
             self.items.put_nowait(item)
             return True
         self.waiting += 1
         try:
-            await asyncio.wait_for(self.items.put(item), patience_s)
+            await asyncio.wait_for(self.items.put(item), timeout_s)
         except TimeoutError:
             return False
         finally:
@@ -178,12 +180,12 @@ class _Items:
             self.items.put_nowait(item)
         return True
 
-    async def get(self, patience_s: float | None) -> list[Any]:
-        if patience_s == 0:
+    async def get(self, timeout_s: float | None) -> list[Any]:
+        if timeout_s == 0:
             return [] if self.items.empty() else [self.items.get_nowait()]
         self.waiting += 1
         try:
-            return [await asyncio.wait_for(self.items.get(), patience_s)]
+            return [await asyncio.wait_for(self.items.get(), timeout_s)]
         except TimeoutError:
             return []
         finally:
@@ -194,9 +196,9 @@ class _Items:
             return None
         return [self.items.get_nowait() for _ in range(count)]
 
-    async def settle(self, patience_s: float) -> None:
-        """Return when no put() or get() waits any more, or the time is over."""
+    async def settle(self, timeout_s: float) -> None:
+        """Wait until no put() or get() is blocked, or until the timeout expires."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + patience_s
+        deadline = loop.time() + timeout_s
         while self.waiting and loop.time() < deadline:
             await asyncio.sleep(0.01)

@@ -1,10 +1,7 @@
-"""Where to place a task or an actor: the objects that ``scheduling_strategy`` takes.
+"""The values of the ``scheduling_strategy`` option, which control where a task or actor runs.
 
-What    NodeAffinitySchedulingStrategy names a node, NodeLabelSchedulingStrategy conditions on the
-        labels of nodes, made with In, NotIn, Exists and DoesNotExist, and
-        PlacementGroupSchedulingStrategy a placement group. The strings "DEFAULT" and "SPREAD" are
-        the others.
-Never   asks whether the node is there: who calls .remote() learns that from the result.
+The option also accepts the strings "DEFAULT" and "SPREAD". A strategy does not check that its node
+exists: the task or actor fails later if it does not.
 """
 
 from __future__ import annotations
@@ -18,15 +15,17 @@ _NODE_ID_HEX = 16
 
 
 class NodeAffinitySchedulingStrategy:
-    """On this node.
+    """Run a task or actor on a specific node.
 
     Args:
-        node_id: as ``zray.get_runtime_context().get_node_id()`` and ``zray.nodes()`` say it.
-        soft: another node will do where that one is gone, or has had no worker for it for a quarter
-            of a second. Otherwise the task or actor fails with TaskUnschedulableError or
-            ActorUnschedulableError when the node is gone.
+        node_id: the node's id, from ``zray.get_runtime_context().get_node_id()`` or
+            ``zray.nodes()``.
+        soft: if true, use another node when this one is dead or has had no free worker for a
+            quarter of a second. If false, a dead node causes TaskUnschedulableError or
+            ActorUnschedulableError.
 
-    Raises OptionError where node_id is not the id of a node.
+    Raises:
+        OptionError: node_id is not a valid node id.
     """
 
     __slots__ = ("node_id", "soft")
@@ -39,7 +38,7 @@ class NodeAffinitySchedulingStrategy:
             is_id = False
         if not is_id:
             raise OptionError(
-                f"node_id={node_id!r} is no node's id: take it from zray.nodes()",
+                f"node_id={node_id!r} is not a node id: take it from zray.nodes()",
                 option="scheduling_strategy",
             )
         if not isinstance(soft, bool):
@@ -49,7 +48,7 @@ class NodeAffinitySchedulingStrategy:
 
     @property
     def soft_affinity(self) -> bool:
-        """Whether another node will do."""
+        """An alias of ``soft``."""
         return self.soft
 
     def __repr__(self) -> str:
@@ -57,7 +56,7 @@ class NodeAffinitySchedulingStrategy:
 
 
 class _Condition:
-    """What a label's value may be, as a selector says it."""
+    """A condition on a label's value, in the syntax of a label selector."""
 
     __slots__ = ("text",)
 
@@ -69,7 +68,7 @@ class _Condition:
 
 
 def _values(values: tuple[Any, ...]) -> str:
-    if not values or not all(isinstance(each, str) and each for each in values):
+    if not values or not all(isinstance(value, str) and value for value in values):
         raise OptionError(
             "In and NotIn take one label value or more, as strings", option="scheduling_strategy"
         )
@@ -86,7 +85,7 @@ class In(_Condition):
 
 
 class NotIn(_Condition):
-    """The label has none of these values, or is not there."""
+    """The label is missing, or has none of these values."""
 
     __slots__ = ()
 
@@ -116,14 +115,16 @@ Conditions = Mapping[str, In | NotIn | Exists | DoesNotExist]
 
 
 class NodeLabelSchedulingStrategy:
-    """On a node whose labels meet these conditions; it waits until there is one.
+    """Run a task or actor on a node whose labels match, and wait until such a node exists.
 
     Args:
-        hard: by label In(...), NotIn(...), Exists() or DoesNotExist().
-        soft: the same; a node that meets these too is taken before one that does not, unless it
-            has had no room for a quarter of a second.
+        hard: the required conditions, as a mapping from label to In(...), NotIn(...), Exists() or
+            DoesNotExist().
+        soft: the preferred conditions, in the same form. A node that also meets them is chosen
+            first, unless it has been full for a quarter of a second.
 
-    Raises OptionError where a condition is none of these.
+    Raises:
+        OptionError: a condition is invalid.
     """
 
     __slots__ = ("hard", "soft")
@@ -138,12 +139,12 @@ class NodeLabelSchedulingStrategy:
 
     @property
     def selector(self) -> dict[str, str]:
-        """The conditions as a label_selector says them."""
+        """The hard conditions as a label selector."""
         return {key: condition.text for key, condition in self.hard.items()}
 
     @property
     def wishes(self) -> dict[str, str]:
-        """The soft ones."""
+        """The soft conditions as a label selector."""
         return {key: condition.text for key, condition in self.soft.items()}
 
     def __repr__(self) -> str:
@@ -151,46 +152,44 @@ class NodeLabelSchedulingStrategy:
         return f"NodeLabelSchedulingStrategy({self.selector}{soft})"
 
 
-def _conditions(name: str, given: Any) -> dict[str, _Condition]:
-    if not isinstance(given, Mapping):
+def _conditions(name: str, conditions: Any) -> dict[str, _Condition]:
+    if not isinstance(conditions, Mapping):
         raise OptionError(
             f'{name} must be a dict such as {{"zone": In("a")}}', option="scheduling_strategy"
         )
-    for key, condition in given.items():
+    for key, condition in conditions.items():
         if not isinstance(key, str) or not isinstance(condition, _Condition):
             raise OptionError(
-                f"{key!r}: {condition!r} is no condition on a label: there are In, NotIn,"
-                " Exists and DoesNotExist",
+                f"{key!r}: {condition!r} is not a label condition: use In, NotIn, Exists or"
+                " DoesNotExist",
                 option="scheduling_strategy",
             )
-    return dict(given)
+    return dict(conditions)
 
 
 class HasGroupId(Protocol):
-    """What zray.util.placement_group() returns."""
+    """The part of PlacementGroup that a strategy needs."""
 
     @property
-    def id(self) -> bytes:
-        """Its 16 bytes."""
-        ...
+    def id(self) -> bytes: ...
 
 
 def is_placement_group(value: Any) -> bool:
-    """Whether this is what zray.util.placement_group() returns."""
     return isinstance(getattr(value, "id", None), bytes)
 
 
 class PlacementGroupSchedulingStrategy:
-    """In a placement group: on the resources that one of its bundles holds.
+    """Run a task or actor on the resources of a placement group's bundle.
 
     Args:
-        placement_group: made by zray.util.placement_group(); None: in no group, whatever the
-            caller runs in.
-        placement_group_bundle_index: of the bundle; -1: any that has room.
-        placement_group_capture_child_tasks: whether what it submits runs in the group too, unless
-            it says otherwise.
+        placement_group: the result of zray.util.placement_group(). None means no group, even if the
+            caller runs in one.
+        placement_group_bundle_index: the index of the bundle, or -1 for any with free resources.
+        placement_group_capture_child_tasks: whether child tasks and actors run in the same group by
+            default.
 
-    Raises OptionError where an argument is none of these.
+    Raises:
+        OptionError: an argument is invalid.
     """
 
     __slots__ = (
@@ -205,21 +204,24 @@ class PlacementGroupSchedulingStrategy:
         placement_group_bundle_index: int = -1,
         placement_group_capture_child_tasks: bool | None = None,
     ) -> None:
-        given: Any = placement_group
-        if given is not None and not is_placement_group(given):
+        group: Any = placement_group
+        if group is not None and not is_placement_group(group):
             raise OptionError(
-                f"{placement_group!r} is no placement group: zray.util.placement_group() makes one",
+                f"{placement_group!r} is not a placement group: zray.util.placement_group()"
+                " makes one",
                 option="scheduling_strategy",
             )
         index: Any = placement_group_bundle_index
         if type(index) is not int or index < -1:
             raise OptionError(
-                "a bundle's index is an integer, and -1 for any", option="scheduling_strategy"
+                "a bundle's index must be an integer, or -1 for any bundle",
+                option="scheduling_strategy",
             )
         captures: Any = placement_group_capture_child_tasks
         if captures not in (None, True, False):
             raise OptionError(
-                "placement_group_capture_child_tasks is True or False", option="scheduling_strategy"
+                "placement_group_capture_child_tasks must be True or False",
+                option="scheduling_strategy",
             )
         self.placement_group = placement_group
         self.placement_group_bundle_index = placement_group_bundle_index
@@ -227,7 +229,7 @@ class PlacementGroupSchedulingStrategy:
 
     @property
     def group(self) -> list[Any] | None:
-        """The group as messages name it."""
+        """The group in its wire form: [id, bundle index, whether it captures child tasks]."""
         if self.placement_group is None:
             return None
         index, captures = (

@@ -1,8 +1,4 @@
-"""How values of a class are pickled, where Ray's programs import it from.
-
-What    register_serializer() and deregister_serializer() of zray.util.
-Never   pickles: zray/serialization does.
-"""
+"""Re-exports register_serializer() and deregister_serializer() under Ray's import path."""
 
 from __future__ import annotations
 

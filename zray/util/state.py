@@ -1,9 +1,8 @@
-"""The state API: list, get and summarize what the cluster has, and why something waits.
+"""The state API: list, get and summarize the cluster's entities, and explain why one waits.
 
-What    list_tasks(), get_actor(), summarize_objects() and so on, as Ray has them, over all nodes;
-        why() says what a ref, task or actor waits for. zray/protocol/state_schema.py has the
-        columns of each class.
-Never   leaves out silently what a node did not say: that is an error, unless it was asked for.
+The functions have Ray's names and query all nodes. zray/protocol/state_schema.py defines the
+columns of each table. If a node does not reply, a query raises instead of returning partial
+results, unless the caller asks for those.
 """
 
 from __future__ import annotations
@@ -37,34 +36,36 @@ def rows(
     raise_on_missing_output: bool = True,
     largest: bool = False,
 ) -> StateRows:
-    """Return rows of a class, of all nodes: what list_tasks() and the like call.
+    """Return the rows of a table from all nodes. list_tasks() and its siblings call this.
 
     Args:
-        of: "tasks", "actors", "objects", "nodes", "jobs", "workers", "placement_groups",
+        of: the table: "tasks", "actors", "objects", "nodes", "jobs", "workers", "placement_groups",
             "functions", "errors" or "events".
-        address: a node's directory, for whoever is no driver; None: this program's cluster.
-        filters: all of them have to hold. Text is compared without regard to case, names of
-            columns too.
-        limit: rows at most, 100 000 or fewer.
-        detail: with the columns of detail.
-        raise_on_missing_output: raise where somebody said nothing; else see ``missing``.
-        largest: of objects the largest, the largest first.
+        address: the directory of a node to query, which needs no zray.init(). The default is this
+            process's node.
+        filters: (column, "=" or "!=", value) conditions that must all hold. Strings and column
+            names are case-insensitive.
+        limit: the maximum number of rows, up to 100,000.
+        detail: whether to include the detail columns.
+        raise_on_missing_output: if false, return partial results, whose ``missing`` attribute lists
+            the sources that did not reply.
+        largest: for objects, return the largest ones in descending order of size.
 
     Raises:
-        OptionError: a class, column, operator or limit that there is not.
-        StateMissingError: a node, or a process of one, did not answer within 2 s.
+        OptionError: the table, a column, an operator or the limit is invalid.
+        StateMissingError: a node or one of its processes did not reply within 2 s.
     """
-    given = _checked(of, filters or [], limit)
-    arguments = {"of": of, "filters": given, "limit": limit, "detail": detail}
+    conditions = _checked(of, filters or [], limit)
+    arguments = {"of": of, "filters": conditions, "limit": limit, "detail": detail}
     if largest:
         arguments["largest"] = True
-    found = ask("state", address=address, **arguments)
-    made = StateRows(
-        map(StateRow, found["rows"]), found["missing"], is_truncated=found["is_truncated"]
+    reply = ask("state", address=address, **arguments)
+    result = StateRows(
+        map(StateRow, reply["rows"]), reply["missing"], is_truncated=reply["is_truncated"]
     )
-    if made.missing and raise_on_missing_output:
-        raise _missing(made, made.missing)
-    return made
+    if result.missing and raise_on_missing_output:
+        raise _missing(result, result.missing)
+    return result
 
 
 def _checked(of: str, filters: Sequence[Filter], limit: int) -> list[list[Any]]:
@@ -72,13 +73,13 @@ def _checked(of: str, filters: Sequence[Filter], limit: int) -> list[list[Any]]:
         raise errors.OptionError(f"there are no {of!r}: ask for {', '.join(CLASSES)}", option="of")
     if type(limit) is not int or not 0 <= limit <= QUERY_ROWS_MAX:
         raise errors.OptionError(
-            f"limit={limit!r}: it is from 0 to {QUERY_ROWS_MAX}", option="limit"
+            f"limit={limit!r}: it must be from 0 to {QUERY_ROWS_MAX}", option="limit"
         )
-    columns, given = CLASSES[of].all_columns, []
-    for each in filters:
-        if len(fields := list(each)) != 3 or fields[1] not in OPERATORS:
+    columns, conditions = CLASSES[of].all_columns, []
+    for condition in filters:
+        if len(fields := list(condition)) != 3 or fields[1] not in OPERATORS:
             raise errors.OptionError(
-                f"a filter is (column, '=' or '!=', value), not {each!r}", option="filters"
+                f"a filter is (column, '=' or '!=', value), not {condition!r}", option="filters"
             )
         column = str(fields[0]).lower()
         if column not in columns:
@@ -86,24 +87,26 @@ def _checked(of: str, filters: Sequence[Filter], limit: int) -> list[list[Any]]:
             raise errors.OptionError(
                 f"{of} have no column {fields[0]!r}; they have {known}", option="filters"
             )
-        given.append([column, *fields[1:]])
-    return given
+        conditions.append([column, *fields[1:]])
+    return conditions
 
 
-def _missing(found: Any, missing: dict[str, str]) -> StateMissingError:
-    who = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
+def _missing(partial_result: Any, missing: dict[str, str]) -> StateMissingError:
+    sources = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
     return StateMissingError(
-        f"the answer is not whole: {who}. Pass raise_on_missing_output=False for what is there",
-        found=found,
+        f"the result is incomplete: {sources}. Pass raise_on_missing_output=False for partial"
+        " results",
+        found=partial_result,
         missing=missing,
     )
 
 
 def _check_timeout(timeout: float | None) -> None:
-    """Each node has the same time to answer: who gives it more is content with that."""
+    """Accept any timeout that is at least the fixed time that nodes have to reply."""
     if timeout is not None and timeout < QUERY_ANSWER_S:
         raise errors.OptionError(
-            f"timeout={timeout!r}: nodes have {QUERY_ANSWER_S:g} s to answer, and it is no less",
+            f"timeout={timeout!r}: it must be at least {QUERY_ANSWER_S:g} s, the time that"
+            " nodes have to answer",
             option="timeout",
         )
 
@@ -112,7 +115,7 @@ def _check_timeout(timeout: float | None) -> None:
 
 
 class ListRows(Protocol):
-    """list_tasks() and the like."""
+    """The signature of list_tasks() and its siblings."""
 
     def __call__(
         self,
@@ -124,22 +127,22 @@ class ListRows(Protocol):
         detail: bool = False,
         raise_on_missing_output: bool = True,
     ) -> StateRows:
-        """Return rows of one class; see rows()."""
+        """Return the rows of one table. See rows()."""
         ...
 
 
 class GetRow(Protocol):
-    """get_task() and the like."""
+    """The signature of get_task() and its siblings."""
 
     def __call__(
         self, id: str, address: str | None = None, timeout: float | None = None
     ) -> StateRow | None:
-        """Return the row of this id, in hex, with its detail; None where there is none."""
+        """Return the detailed row with this hexadecimal id, or None."""
         ...
 
 
 class Summarize(Protocol):
-    """summarize_tasks() and the like."""
+    """The signature of summarize_tasks() and its siblings."""
 
     def __call__(
         self,
@@ -148,7 +151,7 @@ class Summarize(Protocol):
         timeout: float | None = None,
         raise_on_missing_output: bool = True,
     ) -> dict[str, Any]:
-        """Return how many there are of each kind; see summary()."""
+        """Return the number of rows in each group. See summary()."""
         ...
 
 
@@ -173,7 +176,7 @@ def _lister(of: str) -> ListRows:
         )
 
     list_rows.__name__ = list_rows.__qualname__ = f"list_{of}"
-    list_rows.__doc__ = f"Return {of} of all nodes; for the arguments and errors see rows()."
+    list_rows.__doc__ = f"Return the {of} of all nodes. See rows() for the arguments and errors."
     return list_rows
 
 
@@ -183,47 +186,42 @@ def _getter(of: str) -> GetRow:
     ) -> StateRow | None:
         _check_timeout(timeout)
         key = CLASSES[of].key
-        found = rows(of, address=address, filters=[(key, "=", id)], limit=1, detail=True)
-        return found[0] if found else None
+        matches = rows(of, address=address, filters=[(key, "=", id)], limit=1, detail=True)
+        return matches[0] if matches else None
 
     get_row.__name__ = get_row.__qualname__ = f"get_{of.removesuffix('s')}"
-    get_row.__doc__ = f"Return one of the {of} by its id in hex, with its detail, or None."
+    get_row.__doc__ = f"Return the detailed row of {of} with this hexadecimal id, or None."
     return get_row
 
 
 def summary(
     of: str, *, address: str | None = None, raise_on_missing_output: bool = True
 ) -> dict[str, Any]:
-    """Return how many there are: {"total": n, "summary": [{column: value, …, "count": n}, …]}.
+    """Count the rows of a table by group. The arguments and errors are those of rows().
 
-    Groups of tasks that wait or run have ``since_ms`` and ``oldest`` as well: the id of the one
-    that does so for longest, and since when.
-
-    Args:
-        of: a class, as for rows().
-        address: as for rows().
-        raise_on_missing_output: as for rows(); else "missing" says who said nothing.
-
-    Raises: as rows().
+    Returns:
+        A dict of the form ``{"total": n, "summary": [{column: value, ..., "count": n}, ...],
+        "missing": {...}}``. A group of waiting or running tasks also has ``oldest``, the id of the
+        task that has been in that state longest, and ``since_ms``, the time at which it entered it.
     """
     _checked(of, [], 0)
-    found = ask("summary", address=address, of=of)
+    reply = ask("summary", address=address, of=of)
     groups = [
-        {**dict(zip(found["by"], values, strict=True)), "count": count, **_oldest(*oldest)}
-        for (values, count), oldest in zip(found["counts"], found["oldest"], strict=True)
+        {**dict(zip(reply["by"], values, strict=True)), "count": count, **_oldest(*oldest)}
+        for (values, count), oldest in zip(reply["counts"], reply["oldest"], strict=True)
     ]
-    made = {
+    result = {
         "total": sum(group["count"] for group in groups),
         "summary": groups,
-        "missing": found["missing"],
+        "missing": reply["missing"],
     }
-    if found["missing"] and raise_on_missing_output:
-        raise _missing(made, found["missing"])
-    return made
+    if reply["missing"] and raise_on_missing_output:
+        raise _missing(result, reply["missing"])
+    return result
 
 
-def _oldest(since_ms: int | None, identity: str) -> dict[str, Any]:
-    return {} if since_ms is None else {"since_ms": since_ms, "oldest": identity}
+def _oldest(since_ms: int | None, task_id: str) -> dict[str, Any]:
+    return {} if since_ms is None else {"since_ms": since_ms, "oldest": task_id}
 
 
 def _summarizer(of: str) -> Summarize:
@@ -237,7 +235,7 @@ def _summarizer(of: str) -> Summarize:
         return summary(of, address=address, raise_on_missing_output=raise_on_missing_output)
 
     summarize.__name__ = summarize.__qualname__ = f"summarize_{of}"
-    summarize.__doc__ = f"Return how many {of} there are of each kind; see summary()."
+    summarize.__doc__ = f"Return the number of {of} in each group. See summary()."
     return summarize
 
 
@@ -260,13 +258,9 @@ list_errors, summarize_errors = _lister("errors"), _summarizer("errors")
 
 
 def largest_objects(limit: int = 20, address: str | None = None) -> StateRows:
-    """Return the largest objects, the largest first; an object has a row for each node that has it.
+    """Return the largest objects in descending order of size, with one row per copy.
 
-    Args:
-        limit: as for rows().
-        address: as for rows().
-
-    Raises: as rows().
+    The arguments and errors are those of rows().
     """
     return rows("objects", address=address, limit=limit, largest=True)
 
@@ -274,40 +268,40 @@ def largest_objects(limit: int = 20, address: str | None = None) -> StateRows:
 def events_since(
     marks: dict[str, int] | None = None, *, address: str | None = None, limit: int = 1000
 ) -> NewEvents:
-    """Return what has happened since the last answer; that costs little where little is new.
+    """Return the events since an earlier call. This is cheap if there are few new events.
 
-    Workers tell their node of leased tasks and of calls half a second later.
+    The events of actor calls and of tasks on leased workers arrive up to half a second late.
 
     Args:
-        marks: the ``marks`` of the last answer; None: there was none, the newest are wanted.
+        marks: the ``marks`` attribute of the previous result. None returns the newest events.
         address: as for rows().
-        limit: events of each node at most, the newest.
+        limit: the maximum number of events per node. The newest are returned.
 
     Raises:
-        OptionError: a limit that there is not.
+        OptionError: the limit is invalid.
     """
     _checked("events", [], limit)
     known = marks or {}
-    found = ask("events_since", address=address, marks=known, limit=limit)
-    made = NewEvents((), found["missing"], is_truncated=False)
-    made.marks, made.left_out = dict(known), {}
-    for node, its in found["nodes"].items():
-        events, left_out = newest(its, known.get(node), limit)
-        made.extend(StateRow({**row, "node_id": node}) for row in events)
-        made.marks[node] = its["next"]
+    reply = ask("events_since", address=address, marks=known, limit=limit)
+    result = NewEvents((), reply["missing"], is_truncated=False)
+    result.marks, result.left_out = dict(known), {}
+    for node, node_events in reply["nodes"].items():
+        events, left_out = newest(node_events, known.get(node), limit)
+        result.extend(StateRow({**row, "node_id": node}) for row in events)
+        result.marks[node] = node_events["next"]
         if left_out and node in known:
-            made.left_out[node] = left_out
-    made.is_truncated = bool(made.left_out)
-    return made
+            result.left_out[node] = left_out
+    result.is_truncated = bool(result.left_out)
+    return result
 
 
 def get_objects(id: str, address: str | None = None) -> StateRows:
-    """Return the rows of one object: one for each node that keeps it."""
+    """Return the rows of one object, one for each node that has it."""
     return rows("objects", address=address, filters=[("object_id", "=", id)], detail=True)
 
 
 RayStateApiException = errors.ZrayError
-"""Whatever goes wrong here is one, as Ray's programs expect."""
+"""The base class of this module's errors, under Ray's name."""
 DataSourceUnavailable = StateMissingError
 _import_hooks.as_package(__name__, "api", "exception")
 
@@ -322,7 +316,7 @@ _NOT_HERE = {
 
 
 def __getattr__(name: str) -> Any:
-    """Say why a name that Ray has is missing here."""
+    """Explain why a name from Ray is missing."""
     reason = _NOT_HERE.get(name)
     raise AttributeError(f"zray.util.state has no {name}" + (f": {reason}" if reason else ""))
 
@@ -331,24 +325,24 @@ def __getattr__(name: str) -> Any:
 
 
 def why(what: ObjectRef[Any] | str | Any, address: str | None = None) -> Why:
-    """Return what a ref, task, call or actor waits for: print it.
+    """Explain what a ref, task, call or actor is waiting for. Print the result to read it.
 
     Args:
-        what: a ref, a generator, an actor's handle, or an id: whole, the beginning of one where
-            nothing else begins so, PROCESS:NUMBER in hex, or a living actor's name.
+        what: an ObjectRef, an ObjectRefGenerator, an actor handle, or a string. A string can be an
+            id, a unique prefix of one, PROCESS:NUMBER in hex, or the name of a live actor.
         address: as for rows().
 
     Raises:
-        UserError: nothing has this id, or more than one thing has.
+        UserError: the id matches nothing or is ambiguous.
     """
     if isinstance(what, ObjectRefGenerator):
-        identity = what.completed().hex()
+        entity_id = what.completed().hex()
     elif isinstance(what, ObjectRef):
-        identity = what.hex()
+        entity_id = what.hex()
     elif isinstance(what, str):
-        identity = what
+        entity_id = what
     else:
-        identity = getattr(what, "_actor_id", b"").hex()
-        if not identity:
+        entity_id = getattr(what, "_actor_id", b"").hex()
+        if not entity_id:
             raise errors.UserError(f"why() takes a ref, an actor or an id, not {what!r}")
-    return Why(ask("why", address=address, id=identity)["steps"])
+    return Why(ask("why", address=address, id=entity_id)["steps"])

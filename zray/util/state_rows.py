@@ -1,8 +1,4 @@
-"""What the state API returns: rows, what is not among them, and the error where that matters.
-
-What    Plain data: a row is a dict whose columns are attributes too.
-Never   asks anybody (zray/util/state.py does).
-"""
+"""The result types of the state API, and its error for incomplete results."""
 
 from __future__ import annotations
 
@@ -12,14 +8,14 @@ from typing import Any, ClassVar
 from zray import errors
 
 _MODULE = "zray.util.state"
-"""Where programs import all of this from: errors and help() say so too."""
+"""The public module of these classes, which tracebacks and help() show."""
 
 
 class StateMissingError(errors.ClusterError):
-    """A node, a process or the GCS did not say in time what it has, so the answer is not whole.
+    """A node, a process or the GCS did not reply in time, so the result is incomplete.
 
-    Who acts: who runs the cluster. What to do: look at those named; ask again, or take ``found``
-    (raise_on_missing_output=False gives it without the error).
+    Who acts: the operator. What to do: check the sources in ``missing``. Repeat the query, or use
+    the partial result in ``found``, which raise_on_missing_output=False returns without an error.
     """
 
     __module__ = _MODULE
@@ -28,14 +24,14 @@ class StateMissingError(errors.ClusterError):
     def __init__(
         self, message: str = "", *, found: Any = None, missing: dict[str, str] | None = None
     ) -> None:
-        """Carry what was ``found``, and who is ``missing`` with the reason."""
+        """Store the partial result, and the reason for each source that is missing."""
         super().__init__(message)
         self.found = found
         self.missing = missing or {}
 
 
 class StateRow(dict[str, Any]):
-    """A row: its columns are keys and attributes."""
+    """A row of a table. Its columns are available as keys and as attributes."""
 
     __module__ = _MODULE
 
@@ -50,10 +46,11 @@ class StateRow(dict[str, Any]):
 
 
 class StateRows(list[StateRow]):
-    """Rows, and what is not among them.
+    """A list of rows, with information about the rows that it lacks.
 
-    ``missing``: nodes, processes or the GCS that said nothing in time, and why; ``is_truncated``:
-    there are more rows than ``limit``.
+    Attributes:
+        missing: the reason for each node, process or GCS that did not reply in time.
+        is_truncated: whether there are more rows than ``limit``.
     """
 
     __module__ = _MODULE
@@ -67,10 +64,11 @@ class StateRows(list[StateRow]):
 
 
 class NewEvents(StateRows):
-    """Events since some marks, of each node the oldest first.
+    """The result of events_since(). Each node's events are ordered oldest first.
 
-    ``marks``: what to ask with next time; ``left_out``: how many older ones of each node are not
-    among them, because there were more than ``limit``.
+    Attributes:
+        marks: the cursor to pass to the next call.
+        left_out: the number of older events of each node that ``limit`` has cut off.
     """
 
     __module__ = _MODULE

@@ -35,7 +35,7 @@ def test_alike_errors_are_told_once_and_counted(capsys):
 def test_another_type_or_function_is_another_kind(capsys):
     told = UnheardErrors()
     told.tell(left(raised(ValueError()), raised(KeyError()), raised(ValueError(), "play")), 0.0)
-    assert capsys.readouterr().err.count("nobody asked for") == 3
+    assert capsys.readouterr().err.count("unhandled error") == 3
 
 
 def test_those_that_come_later_are_counted_at_times_and_at_the_end(capsys):
@@ -61,7 +61,7 @@ def test_a_death_is_told_once_and_not_where_a_call_has_raised_it(capsys):
     assert capsys.readouterr().err == ""
     told.tell(left(died, died), 0.0)
     told.end()
-    assert capsys.readouterr().err == "zray: an error that nobody asked for: 1d: its worker died\n"
+    assert capsys.readouterr().err == "zray: unhandled error: 1d: its worker died\n"
 
 
 @pytest.mark.parametrize(

@@ -233,7 +233,7 @@ def test_a_placement_is_told_to_the_node_as_one_row() -> None:
 
 
 def test_a_strategy_with_a_wrong_part_is_refused_where_it_is_made() -> None:
-    with pytest.raises(OptionError, match="no node's id"):
+    with pytest.raises(OptionError, match="not a node id"):
         NodeAffinitySchedulingStrategy("head", soft=False)
     with pytest.raises(OptionError, match="condition"):
         NodeLabelSchedulingStrategy({"zone": "a"})  # type: ignore[dict-item]

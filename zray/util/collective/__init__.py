@@ -1,24 +1,30 @@
-"""Collective operations between actors: allreduce() and the others, with Ray's names.
+"""Collective operations between actors, such as allreduce(), with Ray's API.
 
-What    group_manager   groups: init_collective_group(), create_collective_group(), get_rank()
-        operations   allreduce, reduce, broadcast, allgather, reducescatter, send, recv, barrier
-        types        ReduceOp, Backend
-        Below them, from the floor up (P: pure):
-        buffers (P)    the memory that ranks of a node share, as arrays
-        shm_algorithms (P)    each operation on a node, as steps between which its ranks meet
-        group (P)    whether all ranks do the same, who is lost, what is said of it
-        roster (P)     who has come to what
-        process_vm        the arrays of other ranks, read where they lie
-        segment      that memory, and what ranks tell each other in it
-        wakeups        streams between ranks, which wake them and end with them
-        intra_node       ranks that go through steps together
-        communicator       one rank, from its first operation to the end of its group
-        rendezvous      the actor in which ranks find each other
-        inter_node       the way to other nodes, through that actor and the object stores
-        bootstrap      how all this is put together
-        arrays       users' arrays and tensors, flat
-        algorithms         each operation on one node, and on several
-Never   sends an array to a rank of the same node.
+Ranks on one node exchange arrays through shared memory and synchronize with a barrier that spins
+briefly and then sleeps. Across nodes the algorithms are hierarchical: the first rank of each node,
+its leader, exchanges the node's data with the other leaders. If a rank dies or times out, the group
+fails on all ranks with CollectiveError.
+
+The API:
+    group_manager.py   creates, joins and leaves groups
+    operations.py      allreduce, reduce, broadcast, allgather, reducescatter, send, recv, barrier
+    types.py           ReduceOp and Backend
+
+The implementation, from the bottom up (the first four do no I/O):
+    buffers.py         the double buffers that the ranks of a node share
+    shm_algorithms.py  the operations within a node, as steps separated by barriers
+    group.py           a rank's view of its group: mismatched calls and failures
+    roster.py          tracks which ranks have arrived at a rendezvous
+    process_vm.py      reads the memory of another rank directly
+    segment.py         the layout of a node's shared memory
+    wakeups.py         sockets that wake sleeping ranks and detect their death
+    intra_node.py      runs the steps of an operation, with the barrier between them
+    communicator.py    one rank's resources, and its handling of failures
+    rendezvous.py      the actor through which ranks find each other
+    inter_node.py      exchanges between leaders, through that actor and the object store
+    bootstrap.py       connects the ranks of a new group
+    arrays.py          flat views of numpy arrays and torch tensors
+    algorithms.py      the operations on one node and on several
 """
 
 from __future__ import annotations
@@ -66,7 +72,7 @@ __all__ = [
     "send",
 ]
 
-_GPUS = "zray reduces in the memory of CPUs, one array a rank"
+_GPUS = "zray reduces in CPU memory, with one array per rank"
 _NOT_HERE = {
     **dict.fromkeys(("allreduce_multigpu", "reduce_multigpu", "broadcast_multigpu"), _GPUS),
     **dict.fromkeys(("allgather_multigpu", "reducescatter_multigpu"), _GPUS),
@@ -75,17 +81,17 @@ _NOT_HERE = {
 
 
 def gloo_available() -> bool:
-    """Return True: what programs use "gloo" for is here."""
+    """Return True. zray's own implementation serves as the "gloo" backend."""
     return True
 
 
 def nccl_available() -> bool:
-    """Return False: zray reduces nothing on GPUs."""
+    """Return False. zray has no GPU collectives."""
     return False
 
 
 def __getattr__(name: str) -> Any:
-    """Say what there is instead of a name that only Ray has."""
+    """Explain why a name from Ray is missing."""
     if name in _NOT_HERE:
         raise AttributeError(f"zray.util.collective has no {name}: {_NOT_HERE[name]}")
     raise AttributeError(f"module 'zray.util.collective' has no attribute {name!r}")

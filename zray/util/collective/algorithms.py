@@ -1,9 +1,7 @@
-"""Each operation, on one node and on several.
+"""The collective operations for a group on one node, and for a group on several.
 
-What    OneNode runs the steps of an operation with all ranks. ManyNodes has them reduce or gather
-        on each node first; then the first rank of each node exchanges that with the others', and
-        hands it on to its own.
-Never   looks at what users pass: see operations.py.
+On several nodes, an operation first reduces or gathers within each node. The nodes' leaders then
+exchange those results, and each leader broadcasts the outcome within its node.
 """
 
 from __future__ import annotations
@@ -22,93 +20,87 @@ _FOREVER_S = 1e9
 
 
 class OneNode:
-    """The operations of a group on one node. `call` is the same text in all ranks."""
+    """The operations of a group on one node. `call` is a description that all ranks must match."""
 
-    def __init__(self, member: Member) -> None:
-        self._member = member
-        self._lanes = member.lanes
+    def __init__(self, communicator: Member) -> None:
+        self._member = communicator
+        self._lanes = communicator.lanes
 
     def barrier(self, call: str) -> None:
-        """Wait for all."""
         self._member.together(shm_algorithms.barrier(), call)
 
     def allreduce(self, values: Array, ufunc: np.ufunc, call: str) -> None:
-        """Put the arrays of all together, in each one's own."""
         self._member.together(shm_algorithms.allreduce(self._lanes, values, ufunc), call)
 
     def reduce(self, values: Array, ufunc: np.ufunc, call: str, *, root: int) -> None:
-        """Put the arrays of all together in that of one rank."""
         self._member.together(shm_algorithms.reduce(self._lanes, values, ufunc, root=root), call)
 
     def broadcast(self, data: Array, call: str, *, root: int) -> None:
-        """Copy the bytes of one rank to all."""
         self._member.together(shm_algorithms.broadcast(self._lanes, data, root=root), call)
 
     def allgather(self, results: Sequence[Array], data: Array, call: str) -> None:
-        """Copy the bytes of each rank to all."""
         self._member.together(shm_algorithms.allgather(self._lanes, results, data), call)
 
     def reducescatter(
         self, result: Array, arrays: Sequence[Array], ufunc: np.ufunc, call: str
     ) -> None:
-        """Put together what all have for this rank."""
         self._member.together(
             shm_algorithms.reducescatter(self._lanes, result, arrays, ufunc), call
         )
 
     def transfer(self, data: Array, call: str, *, source: int, target: int) -> None:
-        """Copy the bytes of one rank to one other; both call this, and nobody else."""
-        own = self._member.group.rank
-        circle = self._member.pair(target if own == source else source)
+        """Copy bytes from one rank to another. Only those two ranks call this."""
+        own_rank = self._member.group.rank
+        pair = self._member.pair(target if own_rank == source else source)
         root = int(source > target)
-        circle.run(
-            shm_algorithms.broadcast(circle.lanes, data, root=root),
+        pair.run(
+            shm_algorithms.broadcast(pair.lanes, data, root=root),
             call,
             limit_s=self._member.limit_s,
         )
 
 
 class ManyNodes(OneNode):
-    """The operations of a group on several nodes.
+    """The hierarchical operations of a group on several nodes.
 
     Args:
-        member: this rank.
-        bridge: its way to other nodes.
-        nodes: the ranks of each node, in the order of their first ones.
+        nodes: the ranks of each node, in the order of their leaders.
     """
 
-    def __init__(self, member: Member, bridge: Bridge, nodes: Sequence[Sequence[int]]) -> None:
-        super().__init__(member)
+    def __init__(
+        self, communicator: Member, bridge: Bridge, nodes: Sequence[Sequence[int]]
+    ) -> None:
+        super().__init__(communicator)
         self._bridge = bridge
         self._nodes = nodes
-        self._leads = member.group.rank == member.ranks[0]
+        self._leads = communicator.group.rank == communicator.ranks[0]
 
-    # -- what all have in common -----------------------------------------------------------------
+    # -- the two phases --------------------------------------------------------------------------
 
-    def _here(self, first: Iterator[None], call: str) -> None:
-        """Take the first steps with the ranks of this node; other nodes hear if they disagree."""
+    def _here(self, steps: Iterator[None], call: str) -> None:
+        """Run steps with the ranks of this node, and report a mismatch to the other nodes."""
         try:
-            self._member.together(first, call)
+            self._member.together(steps, call)
         except Disagreement as refusal:
             if self._leads:
                 self._tell_other_nodes(refusal)
             raise
 
-    def _tell_other_nodes(self, refusal: Disagreement) -> None:
+    def _tell_other_nodes(self, mismatch: Disagreement) -> None:
         try:
-            self._bridge.exchange(None, f"{REFUSAL}{refusal}", limit_s=self._member.limit_s)
+            self._bridge.exchange(None, f"{REFUSAL}{mismatch}", limit_s=self._member.limit_s)
         except Disagreement:
-            return  # As all others now hear.
+            return  # Expected: all leaders now raise it.
 
     def _there(self, exchange: Callable[[], None], arrays: Sequence[Array], call: str) -> None:
-        """Have the first rank of the node exchange with the others', and hand on some arrays."""
+        """Run `exchange` on the leader, and then broadcast `arrays` within the node."""
         if self._leads:
             try:
                 exchange()
             except Disagreement as refusal:
                 self._member.together(shm_algorithms.barrier(), f"{REFUSAL}{refusal}")
                 raise
-        # The first rank comes when the others have; its own end ends this.
+        # No timeout here: the leader has its own, and its failure ends this wait.
         self._member.together(shm_algorithms.barrier(), call, limit_s=_FOREVER_S)
         for data in arrays:
             self._member.together(shm_algorithms.broadcast(self._lanes, data, root=0), call)
@@ -116,7 +108,6 @@ class ManyNodes(OneNode):
     # -- the operations --------------------------------------------------------------------------
 
     def barrier(self, call: str) -> None:
-        """Wait for all."""
         self._here(shm_algorithms.barrier(), call)
 
         def exchange() -> None:
@@ -125,14 +116,13 @@ class ManyNodes(OneNode):
         self._there(exchange, (), call)
 
     def allreduce(self, values: Array, ufunc: np.ufunc, call: str) -> None:
-        """Put the arrays of all together, in each one's own."""
         total = self._total(values, ufunc, call, is_handed_on=True)
         if self._leads:
             values[:] = total
 
     def _total(self, values: Array, ufunc: np.ufunc, call: str, *, is_handed_on: bool) -> Array:
-        """Return the arrays of all together in the first rank of each node, or in all ranks."""
-        # No array changes before other nodes have agreed.
+        """Reduce over all ranks. Without `broadcast`, only the leaders get the result."""
+        # Use a copy: no array may change before the other nodes have agreed on the call.
         total = values.copy() if self._leads else values
         self._here(shm_algorithms.reduce(self._lanes, total, ufunc, root=0), call)
 
@@ -143,70 +133,66 @@ class ManyNodes(OneNode):
         return total
 
     def reduce(self, values: Array, ufunc: np.ufunc, call: str, *, root: int) -> None:
-        """Put the arrays of all together in that of one rank."""
         total = self._total(values, ufunc, call, is_handed_on=False)
-        own, first = self._member.group.rank, self._member.ranks[0]
-        if own == root == first:
+        own_rank, leader = self._member.group.rank, self._member.ranks[0]
+        if own_rank == root == leader:
             values[:] = total
-        elif root in self._member.ranks and own in (root, first):
-            super().transfer(total.view(BYTES), call, source=first, target=root)
+        elif root in self._member.ranks and own_rank in (root, leader):
+            super().transfer(total.view(BYTES), call, source=leader, target=root)
 
     def broadcast(self, data: Array, call: str, *, root: int) -> None:
-        """Copy the bytes of one rank to all."""
-        self.barrier(call)  # No array changes before other nodes have agreed.
-        is_here = root in self._member.ranks
-        if is_here:
-            place = self._member.place_of(root)
-            self._here(shm_algorithms.broadcast(self._lanes, data, root=place), call)
+        self.barrier(call)  # No array may change before all nodes have agreed on the call.
+        is_local = root in self._member.ranks
+        if is_local:
+            local_root = self._member.place_of(root)
+            self._here(shm_algorithms.broadcast(self._lanes, data, root=local_root), call)
         else:
             self._here(shm_algorithms.barrier(), call)
 
         def exchange() -> None:
-            nothing = data[:0]
-            found = self._bridge.allgather(
-                data if is_here else nothing, call, limit_s=self._member.limit_s
+            empty = data[:0]
+            gathered = self._bridge.allgather(
+                data if is_local else empty, call, limit_s=self._member.limit_s
             )
-            if not is_here:
-                (data[:],) = [each for each in found if each.size] or [nothing]
+            if not is_local:
+                (data[:],) = [part for part in gathered if part.size] or [empty]
 
-        self._there(exchange, () if is_here else [data], call)
+        self._there(exchange, () if is_local else [data], call)
 
     def allgather(self, results: Sequence[Array], data: Array, call: str) -> None:
-        """Copy the bytes of each rank to all."""
         self.barrier(call)
-        here = self._member.ranks
+        local_ranks = self._member.ranks
         self._here(
-            shm_algorithms.allgather(self._lanes, [results[rank] for rank in here], data), call
+            shm_algorithms.allgather(self._lanes, [results[rank] for rank in local_ranks], data),
+            call,
         )
 
         def exchange() -> None:
-            own = np.concatenate([results[rank] for rank in here])
-            found = self._bridge.allgather(own, call, limit_s=self._member.limit_s)
-            for ranks, all_of_node in zip(self._nodes, found, strict=True):
-                for rank, part in zip(ranks, np.split(all_of_node, len(ranks)), strict=True):
-                    if rank not in here:
+            own_data = np.concatenate([results[rank] for rank in local_ranks])
+            gathered = self._bridge.allgather(own_data, call, limit_s=self._member.limit_s)
+            for ranks, node_data in zip(self._nodes, gathered, strict=True):
+                for rank, part in zip(ranks, np.split(node_data, len(ranks)), strict=True):
+                    if rank not in local_ranks:
                         results[rank][:] = part
 
-        others = [result for rank, result in enumerate(results) if rank not in here]
+        others = [result for rank, result in enumerate(results) if rank not in local_ranks]
         self._there(exchange, others, call)
 
     def reducescatter(
         self, result: Array, arrays: Sequence[Array], ufunc: np.ufunc, call: str
     ) -> None:
-        """Put together what all have for this rank."""
         everything = np.concatenate(arrays)
         self.allreduce(everything, ufunc, call)
         begin = self._member.group.rank * result.size
         result[:] = everything[begin : begin + result.size]
 
     def transfer(self, data: Array, call: str, *, source: int, target: int) -> None:
-        """Copy the bytes of one rank to one other; both call this, and nobody else."""
         if {source, target} <= set(self._member.ranks):
             super().transfer(data, call, source=source, target=target)
             return
         is_source = self._member.group.rank == source
         ranks = sorted((source, target))
-        brings = data if is_source else data[:0]
-        found = self._bridge.allgather(brings, call, limit_s=self._member.limit_s, ranks=ranks)
+        payload = data if is_source else data[:0]
+        gathered = self._bridge.allgather(payload, call, limit_s=self._member.limit_s, ranks=ranks)
         if not is_source:
-            data[:] = found[ranks.index(source)]
+            data[:] = gathered[ranks.index(source)]

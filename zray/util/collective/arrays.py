@@ -1,8 +1,6 @@
-"""The arrays of users, as the operations need them: flat, in one piece of memory.
+"""Flat, contiguous views of the user's numpy arrays and torch tensors.
 
-What    Flat is a view where the memory is in one piece and in order; else it is a copy, which
-        bring_back() writes to where it came from. Tensors of torch are seen through numpy.
-Never   imports torch: who passes a tensor has done so.
+This module never imports torch: a caller that passes a tensor has already done so.
 """
 
 from __future__ import annotations
@@ -15,28 +13,28 @@ import numpy as np
 from zray.util.collective.buffers import BYTES, Array
 
 _NUMBERS = "biufc"
-"""Kinds of numpy's types that can be reduced."""
+"""The kinds of numpy dtypes that can be reduced."""
 _BFLOAT16 = "torch.bfloat16"
 
 
 class Flat:
-    """One array of a user.
+    """A one-dimensional view of a user's array, or a copy if the array is not contiguous.
 
     Args:
-        given: an array of numpy, or a tensor of torch in the memory of the CPU.
-        is_written: whether the operation writes to it.
-        is_reduced: whether its elements have to be numbers.
+        tensor: a numpy array, or a torch tensor on the CPU.
+        is_written: whether the operation writes to the array.
+        is_reduced: whether the elements must be numbers.
 
     Raises:
-        TypeError: it is something else, or has elements that are Python objects.
-        ValueError: it would have to be written, and is read-only or lies over itself.
+        TypeError: the value is not an array, or its dtype is not supported.
+        ValueError: the array must be written, but is read-only or has overlapping elements.
     """
 
-    def __init__(self, given: Any, *, is_written: bool, is_reduced: bool = False) -> None:
+    def __init__(self, tensor: Any, *, is_written: bool, is_reduced: bool = False) -> None:
         self._tensor: Any = None
-        array: Array = given
-        if type(given) is not np.ndarray:
-            array, self._tensor = _seen(given)
+        array: Array = tensor
+        if type(tensor) is not np.ndarray:
+            array, self._tensor = _seen(tensor)
         dtype = array.dtype
         if dtype.hasobject or (is_reduced and dtype.kind not in _NUMBERS):
             raise TypeError(f"an array of {dtype} can't be {'reduced' if is_reduced else 'sent'}")
@@ -45,26 +43,24 @@ class Flat:
         strides = array.strides if self._tensor is None else self._tensor.stride()
         if is_written and _lies_over_itself(array.shape, strides):
             raise ValueError(
-                "the array has several elements in one place of memory, and the result goes there:"
-                " pass a copy"
+                "the array has overlapping elements, and the result goes there: pass a copy"
             )
         self.dtype: np.dtype[Any] | str = dtype
-        """What the elements are, by which ranks know that they have the same."""
+        """The element type that all ranks must agree on."""
         if self._tensor is not None and str(self._tensor.dtype) == _BFLOAT16:
             self.dtype = "bfloat16"
         self.shape: tuple[int, ...] = array.shape
         self._array = array
-        is_whole = array.flags.c_contiguous
-        self.values: Array = (array if is_whole else np.ascontiguousarray(array)).reshape(-1)
-        self._is_copy = not is_whole
+        is_contiguous = array.flags.c_contiguous
+        self.values: Array = (array if is_contiguous else np.ascontiguousarray(array)).reshape(-1)
+        self._is_copy = not is_contiguous
 
     @property
     def bytes(self) -> Array:
-        """The same memory, as bytes."""
         return self.values.view(BYTES)
 
     def bring_back(self) -> None:
-        """Write the result to where the user has it, if it is not there."""
+        """Copy the result to the user's array, if `values` is a copy."""
         if self._is_copy:
             self._array[...] = self.values.reshape(self.shape)
         if self._tensor is not None:
@@ -72,26 +68,26 @@ class Flat:
 
 
 def _lies_over_itself(shape: tuple[int, ...], strides: tuple[int, ...]) -> bool:
-    """Return whether an array repeats what it has, as those of expand() do."""
-    if 0 not in strides or 0 in shape:  # Numpy has such strides where there are no elements.
+    """Return whether several elements share memory, as after torch's expand()."""
+    if 0 not in strides or 0 in shape:  # Empty numpy arrays can have zero strides too.
         return False
     return any(length > 1 and not stride for length, stride in zip(shape, strides, strict=True))
 
 
-def _seen(given: Any) -> tuple[Array, Any]:
-    """Return what numpy sees of an array or a tensor, and the tensor if that is a copy of it."""
-    if isinstance(given, np.ndarray):
-        return given.view(np.ndarray), None
+def _seen(value: Any) -> tuple[Array, Any]:
+    """Return the value as a numpy array, and also the tensor if the array is a copy of it."""
+    if isinstance(value, np.ndarray):
+        return value.view(np.ndarray), None
     torch: Any = sys.modules.get("torch")
-    if torch is None or not isinstance(given, torch.Tensor):
+    if torch is None or not isinstance(value, torch.Tensor):
         raise TypeError(
-            f"an operation takes arrays of numpy or tensors of torch, not {type(given).__name__}"
+            f"an operation takes arrays of numpy or tensors of torch, not {type(value).__name__}"
         )
-    if given.device.type != "cpu":
-        raise TypeError(f"the tensor is on {given.device}: zray reduces on the CPU, so pass .cpu()")
-    tensor = given.detach()
+    if value.device.type != "cpu":
+        raise TypeError(f"the tensor is on {value.device}: zray reduces on the CPU, so pass .cpu()")
+    tensor = value.detach()
     if str(tensor.dtype) == _BFLOAT16:  # numpy has no such type.
         return tensor.float().numpy(), tensor
-    if tensor.is_conj() or tensor.is_neg():  # Its memory has something else than it shows.
+    if tensor.is_conj() or tensor.is_neg():  # These tensors are lazy views.
         return tensor.resolve_conj().resolve_neg().numpy(), tensor
     return tensor.numpy(), None

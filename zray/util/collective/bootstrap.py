@@ -1,8 +1,8 @@
-"""How ranks come together: they meet, then those of a node share memory and streams.
+"""Connects the ranks of a new group.
 
-What    join() returns a Member, and the way to other nodes where there are any. The first rank of a
-        node makes the memory and hands it to the others; a stream leads from each to each.
-Never   lets in who does not know the group's key.
+All ranks first meet at the rendezvous actor, which gives them a secret key. The ranks of each node
+then form a full mesh of Unix sockets, authenticated by that key. The node's leader creates the
+shared memory and passes its descriptor to the others.
 """
 
 from __future__ import annotations
@@ -26,80 +26,82 @@ from zray.util.collective.segment import Segment, new_segment
 from zray.util.collective.wakeups import Bells
 
 _GREETING = struct.Struct("<16sI")
-"""The key of the group, and a rank."""
+"""The group's key and the connecting rank."""
 _STRANGER_S = 1.0
-"""Who connects and says nothing holds up the others for so long."""
+"""The longest time for which a silent, unauthenticated peer can delay the others."""
 _OWN_S = 5.0
-"""The others are told who is missing before they give up on their own."""
+"""Extra time, so that the rendezvous reports the missing ranks before the caller times out."""
 _CONNECT_S = 5.0
-"""At least so long those of a node have to connect, however late the last one came."""
+"""The minimum time that the ranks of a node get to connect, however late the last one joined."""
 
 
 def join(group: Group, *, limit_s: float) -> tuple[Member, Bridge | None, list[list[int]]]:
-    """Wait for all other ranks; returns this one, its way to other nodes, and each node's ranks.
+    """Wait for all ranks. Return the communicator, the bridge if any, and each node's ranks.
 
     Raises:
-        CollectiveError: one did not come in time.
-        ValueError: the others make another group than this.
+        CollectiveError: a rank did not join in time.
+        ValueError: the ranks disagree about the group.
     """
     deadline = time.monotonic() + limit_s
     context = get_runtime_context()
     runtime = _global_state.runtime()
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     with listener:
-        # A name without a file: nothing is left of it, whatever becomes of this process.
+        # Use an abstract socket, which leaves no file behind if this process dies.
         address = f"\0zray-collective-{secrets.token_hex(8)}"
         listener.bind(address)
         listener.listen(group.size)
-        own = Person(
+        own_info = Person(
             group.rank,
             context.get_worker_id() if runtime.connection.role == "worker" else "",
             context.get_actor_id() or "",
             context.get_node_id(),
             address,
         )
-        place = meeting()
-        life: Life | Refused | None = None
+        actor = meeting()
+        membership: Life | Refused | None = None
         try:
-            while life is None:
+            while membership is None:
                 left_s = max(0.0, deadline - time.monotonic())
-                asked = place.join.remote(group.name, own, size=group.size, limit_s=left_s)
-                life = api.get(asked, timeout=left_s + _OWN_S)
+                reply = actor.join.remote(group.name, own_info, size=group.size, limit_s=left_s)
+                membership = api.get(reply, timeout=left_s + _OWN_S)
         except BaseException:
-            # Else the rank would be taken for as long as this process lives.
-            place.gave_up.remote(group.name, own)
+            # Otherwise the rank would stay taken for as long as this process lives.
+            actor.withdraw.remote(group.name, own_info)
             raise
-        if isinstance(life, Refused):
-            if life.text:
-                raise ValueError(life.text)
-            group.was_late(life.missing, "init_collective_group()", limit_s=limit_s)
+        if isinstance(membership, Refused):
+            if membership.text:
+                raise ValueError(membership.text)
+            group.was_late(membership.missing, "init_collective_group()", limit_s=limit_s)
             raise group.error()
-        here = [person for person in life.people if person.node == own.node]
+        local_members = [info for info in membership.people if info.node == own_info.node]
         deadline = max(deadline, time.monotonic() + _CONNECT_S)
         try:
-            streams, fd = _connect(here, own, listener, key=life.key, deadline=deadline)
+            streams, fd = _connect(
+                local_members, own_info, listener, key=membership.key, deadline=deadline
+            )
         except OSError as error:
             group.was_interrupted("init_collective_group()", error)
             raise group.error() from error
-    ranks = [person.rank for person in here]
-    member = Member(
+    ranks = [info.rank for info in local_members]
+    communicator = Member(
         group, ranks, segment=Segment(fd, len(ranks)), bells=Bells(streams), limit_s=limit_s
     )
-    member.on_end = _Farewell(group, place, life.key)
+    communicator.on_end = _Farewell(group, actor, membership.key)
     nodes: dict[str, list[int]] = {}
-    for person in life.people:
-        nodes.setdefault(person.node, []).append(person.rank)
-    first = [ranks_of_node[0] for ranks_of_node in nodes.values()]
-    bridge = Bridge(group, place, life, first) if len(nodes) > 1 else None
-    return member, bridge, list(nodes.values())
+    for info in membership.people:
+        nodes.setdefault(info.node, []).append(info.rank)
+    leaders = [ranks_of_node[0] for ranks_of_node in nodes.values()]
+    bridge = Bridge(group, actor, membership, leaders) if len(nodes) > 1 else None
+    return communicator, bridge, list(nodes.values())
 
 
 class _Farewell:
-    """Tells the meeting that a rank has ended the group, or has left it."""
+    """Notifies the rendezvous that a rank has aborted or left the group."""
 
-    def __init__(self, group: Group, place: Any, key: bytes) -> None:
+    def __init__(self, group: Group, actor: Any, key: bytes) -> None:
         self._group = group
-        self._place = place
+        self._place = actor
         self._key = key
 
     def __call__(self) -> None:
@@ -108,25 +110,25 @@ class _Farewell:
 
 
 def _connect(
-    people: Sequence[Person],
-    own: Person,
+    members: Sequence[Person],
+    own_info: Person,
     listener: socket.socket,
     *,
     key: bytes,
     deadline: float,
 ) -> tuple[dict[int, socket.socket], int]:
-    """Return a stream to each other rank of this node, and the file of their memory."""
+    """Return a socket to each other rank of this node, and the shared memory's descriptor."""
     streams: dict[int, socket.socket] = {}
     fd = -1
     try:
-        if own.rank == people[0].rank:
-            fd = new_segment(len(people))
-        for person in people:
-            if person.rank < own.rank:
-                stream = streams[person.rank] = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-                stream.connect(person.address)
-                stream.sendall(_GREETING.pack(key, own.rank))
-        later = {person.rank for person in people if person.rank > own.rank}
+        if own_info.rank == members[0].rank:
+            fd = new_segment(len(members))
+        for info in members:
+            if info.rank < own_info.rank:
+                stream = streams[info.rank] = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+                stream.connect(info.address)
+                stream.sendall(_GREETING.pack(key, own_info.rank))
+        later = {info.rank for info in members if info.rank > own_info.rank}
         while later:
             listener.settimeout(_left_s(deadline))
             stream, _address = listener.accept()
@@ -136,15 +138,15 @@ def _connect(
                 streams[rank] = stream
             else:
                 stream.close()
-        if own.rank == people[0].rank:
+        if own_info.rank == members[0].rank:
             for stream in streams.values():
                 socket.send_fds(stream, [b"\0"], [fd])
         else:
-            stream = streams[people[0].rank]
+            stream = streams[members[0].rank]
             stream.settimeout(_left_s(deadline))
             _byte, fds, _flags, _address = socket.recv_fds(stream, 1, 1)
             if not fds:
-                raise ConnectionResetError(f"rank {people[0].rank} has died")
+                raise ConnectionResetError(f"rank {members[0].rank} has died")
             fd = fds[0]
             os.set_inheritable(fd, False)
     except BaseException:
@@ -157,20 +159,20 @@ def _connect(
 
 
 def _greeted(stream: socket.socket, key: bytes) -> int:
-    """Return who is at the other end; -1 for somebody who does not belong here."""
+    """Read the handshake, and return the peer's rank, or -1 if it lacks the key."""
     stream.settimeout(_STRANGER_S)
     try:
-        greeting = stream.recv(_GREETING.size, socket.MSG_WAITALL)
+        handshake = stream.recv(_GREETING.size, socket.MSG_WAITALL)
     except OSError:
         return -1
-    if len(greeting) != _GREETING.size:
+    if len(handshake) != _GREETING.size:
         return -1
-    shown, rank = _GREETING.unpack(greeting)
-    return rank if hmac.compare_digest(shown, key) else -1
+    peer_key, rank = _GREETING.unpack(handshake)
+    return rank if hmac.compare_digest(peer_key, key) else -1
 
 
 def _left_s(deadline: float) -> float:
-    left = deadline - time.monotonic()
-    if left <= 0:
+    left_s = deadline - time.monotonic()
+    if left_s <= 0:
         raise TimeoutError("the other ranks of the node did not connect in time")
-    return left
+    return left_s

@@ -1,9 +1,8 @@
-"""The memory that some ranks of one node share: two lanes for each.
+"""The double buffers that the ranks of one node share. Each rank has two, called lanes.
 
-What    In each round every rank writes into one of its lanes, then all meet, then it reads the
-        lanes of the others. The next round has the other lanes, so that nobody writes where a
-        slower rank still reads: whoever is two rounds ahead has met that rank in between.
-Never   waits, or knows which operation is under way: see shm_algorithms.py, and intra_node.py.
+In each round a rank writes one of its lanes, passes a barrier, and reads the other ranks' lanes.
+Rounds alternate between the two lanes, so no rank overwrites data that a slower rank still reads: a
+rank cannot get two rounds ahead without passing a barrier with it.
 """
 
 from __future__ import annotations
@@ -17,46 +16,46 @@ BYTES = np.dtype(np.uint8)
 
 
 class Reads(Protocol):
-    """What reads the memory of other ranks: see process_vm.py."""
+    """A reader of other ranks' memory (process_vm.py)."""
 
     is_open: bool | None
 
-    def read(self, place: int, address: int, into: Array) -> bool:
-        """Fill an array with what another rank has at an address; False where it can't."""
+    def read(self, local_rank: int, address: int, into: Array) -> bool:
+        """Fill an array from an address in another rank, and return whether that succeeded."""
         ...
 
 
 class Lanes:
-    """The lanes of some ranks, as one of them sees them.
+    """One rank's view of the lanes of several ranks.
 
     Args:
-        memory: bytes of two lanes for each rank, one array for both.
-        place: of this rank among them.
-        size: how many ranks there are.
-        reach: reads the memory of the others, if anything does.
+        memory: the bytes of all lanes.
+        local_rank: this rank's index among the `size` ranks.
     """
 
-    def __init__(self, memory: Array, place: int, size: int, reach: Reads | None = None) -> None:
-        self.place = place
-        self.reach = reach
+    def __init__(
+        self, memory: Array, local_rank: int, size: int, peer_reader: Reads | None = None
+    ) -> None:
+        self.place = local_rank
+        self.reach = peer_reader
         self.size = size
         self.round = 0
-        """How many rounds this rank has begun."""
+        """The number of rounds that this rank has started."""
         self.lane_bytes = memory.nbytes // (2 * size)
         self._bytes = memory.reshape(2, size, self.lane_bytes)
         self._views: dict[np.dtype[Any], tuple[list[Array], list[Array]]] = {}
 
     def _of(self, dtype: np.dtype[Any]) -> tuple[list[Array], list[Array]]:
-        found = self._views.get(dtype)
-        if found is None:
+        views = self._views.get(dtype)
+        if views is None:
             even, odd = ([lane.view(dtype) for lane in lanes] for lanes in self._bytes)
-            found = self._views[dtype] = (even, odd)
-        return found
+            views = self._views[dtype] = (even, odd)
+        return views
 
     def own(self, dtype: np.dtype[Any]) -> Array:
-        """Return the lane that this rank may write before it meets the others again."""
+        """Return the lane that this rank may write before the next barrier."""
         return self._of(dtype)[(self.round + 1) & 1][self.place]
 
     def met(self, dtype: np.dtype[Any]) -> list[Array]:
-        """Return the lanes of all, as written before they met; until they meet again."""
+        """Return the lanes written before the last barrier. They are valid until the next one."""
         return self._of(dtype)[self.round & 1]

@@ -1,9 +1,7 @@
-"""One rank of a group, from the meeting with the others to its end.
+"""The communicator: one rank's state, shared memory and sockets.
 
-What    Member has the machine of its group, the memory and the streams that it shares with the
-        ranks of its node, and runs steps with them. Whatever ends an operation in its midst ends
-        the group, and the others are told why.
-Never   knows an operation by name.
+Any exception in the middle of an operation aborts the group, because the ranks are then out of
+step. The rank writes the reason to shared memory for the others.
 """
 
 from __future__ import annotations
@@ -22,11 +20,8 @@ class Member:
     """One rank of a group.
 
     Args:
-        group: its machine.
-        ranks: those of its node, in order; this one too.
-        segment: the memory of these.
-        bells: to the others of them.
-        limit_s: how long to wait for a rank.
+        ranks: the ranks on this node in order, including this one.
+        limit_s: the time to wait for another rank.
     """
 
     def __init__(
@@ -36,29 +31,28 @@ class Member:
         self.ranks = ranks
         self.limit_s = limit_s
         self.on_end: Callable[[], None] = _nobody
-        """Called when this rank has ended the group, or has left it."""
-        self._places = {rank: place for place, rank in enumerate(ranks)}
+        """Called when this rank has aborted or left the group."""
+        self._places = {rank: index for index, rank in enumerate(ranks)}
         self._segment = segment
         self._bells = bells
         self._lock = Lock()
-        """Two threads of a rank take turns."""
+        """Serializes the operations of this rank's threads."""
         self._is_closed = False
-        reach = Reach([bells.process_of(rank) for rank in ranks])
-        self._all = self._circle(ranks, segment.board_of_all(self._places[group.rank], reach))
+        peer_reader = Reach([bells.process_of(rank) for rank in ranks])
+        self._all = self._circle(ranks, segment.board_of_all(self._places[group.rank], peer_reader))
         self.lanes = self._all.lanes
-        """What steps of all ranks of the node write to and read."""
+        """The lanes for operations among all ranks of this node."""
         self._pairs: dict[int, Circle] = {}
 
     def place_of(self, rank: int) -> int:
-        """Return the place of a rank among those of this node."""
         return self._places[rank]
 
     def perform(self, work: Callable[[], None], call: str) -> None:
-        """Do an operation.
+        """Run an operation.
 
         Raises:
-            CollectiveError: the group has ended, now or earlier.
-            Disagreement: another rank calls something else; the group goes on.
+            CollectiveError: the group has failed, now or earlier.
+            CallMismatchError: another rank made a different call. The group remains usable.
         """
         with self._lock:
             if self._segment.ended[0]:
@@ -77,35 +71,35 @@ class Member:
                 raise
 
     def _hear_last_words(self) -> None:
-        for rank, words in zip(self.ranks, self._segment.all_last_words(), strict=True):
-            if words:
-                self.group.went(rank, words)
+        for rank, reason in zip(self.ranks, self._segment.all_last_words(), strict=True):
+            if reason:
+                self.group.went(rank, reason)
 
     def together(self, steps: Iterator[None], call: str, *, limit_s: float = 0.0) -> None:
-        """Go through steps with all ranks of this node; see Circle.run()."""
+        """Run steps with all ranks of this node."""
         self._all.run(steps, call, limit_s=limit_s or self.limit_s)
 
     def pair(self, other: int) -> Circle:
-        """Return the circle of this rank and one other of its node."""
-        found = self._pairs.get(other)
-        if found is None:
-            own = self.group.rank
-            board = self._segment.board_of_two(self._places[own], self._places[other])
-            found = self._pairs[other] = self._circle(sorted((own, other)), board)
-        return found
+        """Return the subgroup of this rank and one other rank on its node."""
+        subgroup = self._pairs.get(other)
+        if subgroup is None:
+            own_rank = self.group.rank
+            block = self._segment.board_of_two(self._places[own_rank], self._places[other])
+            subgroup = self._pairs[other] = self._circle(sorted((own_rank, other)), block)
+        return subgroup
 
-    def _circle(self, ranks: Sequence[int], board: Board) -> Circle:
+    def _circle(self, ranks: Sequence[int], block: Board) -> Circle:
         return Circle(
             self.group,
             ranks,
-            board=board,
+            board=block,
             segment=self._segment,
             bells=self._bells,
             places=self._places,
         )
 
     def leave(self) -> None:
-        """Need the group no more; the others go on until they need this rank."""
+        """Leave the group. The other ranks continue until an operation needs this one."""
         with self._lock:
             if not self.group.has_ended:
                 self.group.left()
@@ -121,4 +115,4 @@ class Member:
 
 
 def _nobody() -> None:
-    """Nobody has to hear of it."""
+    pass

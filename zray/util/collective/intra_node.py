@@ -1,8 +1,7 @@
-"""Ranks of one node, as they go through the steps of an operation together.
+"""Runs the steps of an operation (shm_algorithms.py), with a barrier between them.
 
-What    Circle runs steps (shm_algorithms.py): it writes in shared memory that this rank has come,
-        wakes who sleeps if it is the last, and else waits a moment awake, then asleep.
-Never   waits for ever: a rank that dies, or does not come within the limit, ends the group.
+Each rank publishes its round number in shared memory. A waiting rank spins briefly and then sleeps,
+and the last rank to arrive wakes the sleepers. If a rank dies or times out, the group fails.
 """
 
 from __future__ import annotations
@@ -16,19 +15,16 @@ from zray.util.collective.segment import Board, Segment, fence, packed
 from zray.util.collective.wakeups import Bells
 
 _AWAKE_S = 60e-6
-"""Waking a process takes 10 to 40 us. Most ranks come within this time of each other."""
+"""The time to spin. A wakeup takes 10 to 40 us, and most ranks arrive within this time."""
 
 
 class Circle:
-    """Some ranks of one node.
+    """The ranks of one node that run an operation together: all of them, or a pair.
 
     Args:
-        group: the machine of this rank.
-        ranks: their numbers, in order.
-        board: what they share.
-        segment: that of all ranks of the node.
-        bells: to all of them.
-        places: of the ranks of the node, by number.
+        block: the memory that these ranks share.
+        segment: the memory of all ranks on the node.
+        local_ranks: the index of each rank on the node.
     """
 
     def __init__(
@@ -51,74 +47,68 @@ class Circle:
         self._others = [(rank, places[rank]) for rank in ranks if rank != group.rank]
 
     def run(self, steps: Iterator[None], call: str, *, limit_s: float) -> None:
-        """Go through the steps of an operation.
-
-        Args:
-            steps: between which the ranks meet.
-            call: what is called, in words that are the same for all.
-            limit_s: how long to wait for another rank.
+        """Run the steps of an operation. At the first barrier, all ranks compare their `call`.
 
         Raises:
-            CollectiveError: a rank is gone or late.
-            Disagreement: one calls something else.
+            CollectiveError: a rank is lost, or did not arrive within `limit_s`.
+            CallMismatchError: a rank made a different call.
         """
-        board = self._board
-        words = packed(call)
-        board.write_call(words)
+        block = self._board
+        encoded = packed(call)
+        block.write_call(encoded)
         next(steps)
         self._meet(call, limit_s)
-        if not board.is_called_by_all(words):
-            self._group.check_agreement(self._ranks, board.calls())
+        if not block.is_called_by_all(encoded):
+            self._group.check_agreement(self._ranks, block.calls())
         for _ in steps:
             self._meet(call, limit_s)
 
     def _meet(self, call: str, limit_s: float) -> None:
-        """Return when all ranks are here."""
-        board, asleep = self._board, self._segment.asleep
-        rounds = board.rounds
-        board.lanes.round = wanted = board.lanes.round + 1
+        block, asleep = self._board, self._segment.asleep
+        rounds = block.rounds
+        block.lanes.round = target_round = block.lanes.round + 1
         fence()
-        rounds[board.lanes.place] = wanted
+        rounds[block.lanes.place] = target_round
         fence()
-        if min(rounds) >= wanted:
+        if min(rounds) >= target_round:
             fence()  # On aarch64 a read of the lanes could otherwise pass the read of the rounds.
-            for rank, place in self._others:
-                if asleep[place]:
+            for rank, index in self._others:
+                if asleep[index]:
                     self._bells.ring(rank)
             return
         began = time.perf_counter()
         while time.perf_counter() - began < _AWAKE_S:
-            if min(rounds) >= wanted:
+            if min(rounds) >= target_round:
                 fence()
                 return
             os.sched_yield()
-        self._sleep(wanted, call, began + limit_s, limit_s)
+        self._sleep(target_round, call, began + limit_s, limit_s)
 
-    def _sleep(self, wanted: int, call: str, deadline: float, limit_s: float) -> None:
-        """Sleep until all ranks are here; raises where one is gone, or the time is over."""
-        rounds, asleep, bells = self._board.rounds, self._segment.asleep, self._bells
-        own = self._places[self._group.rank]
-        asleep[own] = 1
+    def _sleep(self, target_round: int, call: str, deadline: float, limit_s: float) -> None:
+        """Sleep until all ranks have arrived. Raise if one is lost or the deadline passes."""
+        rounds, asleep, wakeups = self._board.rounds, self._segment.asleep, self._bells
+        own_index = self._places[self._group.rank]
+        asleep[own_index] = 1
         try:
             while True:
-                # Who comes last looks who sleeps after it has written its round.
+                # The last rank writes its round before it reads `asleep`, so no wakeup is lost.
                 fence()
-                if min(rounds) >= wanted:
+                if min(rounds) >= target_round:
                     fence()
                     return
-                away = [
+                missing = [
                     rank
                     for rank, round_ in zip(self._ranks, rounds, strict=True)
-                    if round_ < wanted
+                    if round_ < target_round
                 ]
-                for rank in away:
-                    if rank in bells.gone:
+                for rank in missing:
+                    if rank in wakeups.gone:
                         self._group.went(rank, self._segment.last_words(self._places[rank]))
                         raise self._group.error()
                 left_s = deadline - time.perf_counter()
                 if left_s <= 0:
-                    self._group.was_late(away, call, limit_s=limit_s)
+                    self._group.was_late(missing, call, limit_s=limit_s)
                     raise self._group.error()
-                bells.sleep(left_s)
+                wakeups.sleep(left_s)
         finally:
-            asleep[own] = 0
+            asleep[own_index] = 0

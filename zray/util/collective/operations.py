@@ -1,8 +1,7 @@
-"""What ranks do together: allreduce() and the others, as Ray has them.
+"""The collective operations, with Ray's signatures.
 
-What    Each takes arrays of numpy or tensors of torch, and writes its result into them. All ranks
-        of a group call the same operations in the same order; send() and recv() concern two.
-Never   moves a byte: see algorithms.py.
+Each takes numpy arrays or torch tensors and writes its result in place. All ranks of a group must
+call the same operations in the same order. send() and recv() involve only two ranks.
 """
 
 from __future__ import annotations
@@ -19,63 +18,65 @@ from zray.util.collective.types import UFUNCS, ReduceOp
 
 
 def barrier(group_name: str = "default") -> None:
-    """Return once all ranks have called this."""
-    found = joined(group_name)
-    found.member.perform(lambda: found.ways.barrier("barrier()"), "barrier()")
+    """Wait until all ranks have called barrier()."""
+    entry = joined(group_name)
+    entry.member.perform(lambda: entry.ways.barrier("barrier()"), "barrier()")
 
 
 def allreduce(tensor: Any, group_name: str = "default", op: ReduceOp = ReduceOp.SUM) -> None:
-    """Reduce the arrays of all ranks; each has the result in its own.
+    """Reduce the arrays of all ranks with ``op``, and write the result to each rank's array.
+
+    All collective operations raise the following errors.
 
     Raises:
-        CollectiveError: a rank has died or did not come in time, now or earlier.
-        ValueError: the ranks' calls differ; the group goes on. So it is for all operations.
+        CollectiveError: a rank has died or timed out, now or earlier.
+        ValueError: the ranks made different calls. The group remains usable.
     """
-    found, ufunc = joined(group_name), UFUNCS[op]
+    entry, ufunc = joined(group_name), UFUNCS[op]
     flat = Flat(tensor, is_written=True, is_reduced=True)
     call = _call("allreduce", flat.dtype, flat.shape, op)
-    found.member.perform(lambda: found.ways.allreduce(flat.values, ufunc, call), call)
+    entry.member.perform(lambda: entry.ways.allreduce(flat.values, ufunc, call), call)
     flat.bring_back()
 
 
 def reduce(
     tensor: Any, dst_rank: int = 0, group_name: str = "default", op: ReduceOp = ReduceOp.SUM
 ) -> None:
-    """Reduce the arrays of all ranks into that of one; the others' stay as they are."""
-    found, ufunc = joined(group_name), UFUNCS[op]
-    _check_rank("dst_rank", dst_rank, found)
-    is_target = found.group.rank == dst_rank
+    """Reduce the arrays of all ranks into the array of ``dst_rank``. The others are unchanged."""
+    entry, ufunc = joined(group_name), UFUNCS[op]
+    _check_rank("dst_rank", dst_rank, entry)
+    is_target = entry.group.rank == dst_rank
     flat = Flat(tensor, is_written=is_target, is_reduced=True)
     call = _call(f"reduce to rank {dst_rank}", flat.dtype, flat.shape, op)
-    found.member.perform(lambda: found.ways.reduce(flat.values, ufunc, call, root=dst_rank), call)
+    entry.member.perform(lambda: entry.ways.reduce(flat.values, ufunc, call, root=dst_rank), call)
     if is_target:
         flat.bring_back()
 
 
 def broadcast(tensor: Any, src_rank: int = 0, group_name: str = "default") -> None:
-    """Copy the array of one rank into those of all others."""
-    found = joined(group_name)
-    _check_rank("src_rank", src_rank, found)
-    is_source = found.group.rank == src_rank
+    """Copy the array of ``src_rank`` into the arrays of all other ranks."""
+    entry = joined(group_name)
+    _check_rank("src_rank", src_rank, entry)
+    is_source = entry.group.rank == src_rank
     flat = Flat(tensor, is_written=not is_source)
     call = _call(f"broadcast from rank {src_rank}", flat.dtype, flat.shape)
-    found.member.perform(lambda: found.ways.broadcast(flat.bytes, call, root=src_rank), call)
+    entry.member.perform(lambda: entry.ways.broadcast(flat.bytes, call, root=src_rank), call)
     if not is_source:
         flat.bring_back()
 
 
 def allgather(tensor_list: Sequence[Any], tensor: Any, group_name: str = "default") -> None:
-    """Copy the array of each rank into one of the list, which has one for each rank."""
-    found = joined(group_name)
+    """Gather the arrays of all ranks: ``tensor_list[i]`` receives the ``tensor`` of rank i."""
+    entry = joined(group_name)
     flat = Flat(tensor, is_written=False)
-    results = [Flat(each, is_written=True) for each in tensor_list]
-    _check_list(results, flat, found)
+    results = [Flat(item, is_written=True) for item in tensor_list]
+    _check_list(results, flat, entry)
     call = _call("allgather", flat.dtype, flat.shape)
-    found.member.perform(
-        lambda: found.ways.allgather([each.bytes for each in results], flat.bytes, call), call
+    entry.member.perform(
+        lambda: entry.ways.allgather([item.bytes for item in results], flat.bytes, call), call
     )
-    for each in results:
-        each.bring_back()
+    for item in results:
+        item.bring_back()
 
 
 def reducescatter(
@@ -84,39 +85,39 @@ def reducescatter(
     group_name: str = "default",
     op: ReduceOp = ReduceOp.SUM,
 ) -> None:
-    """Reduce what all ranks have for this one, their lists' arrays at the place of its rank."""
-    found, ufunc = joined(group_name), UFUNCS[op]
+    """Reduce ``tensor_list[i]`` over all ranks, and write the result to ``tensor`` on rank i."""
+    entry, ufunc = joined(group_name), UFUNCS[op]
     flat = Flat(tensor, is_written=True, is_reduced=True)
-    given = [Flat(each, is_written=False, is_reduced=True) for each in tensor_list]
-    _check_list(given, flat, found)
+    inputs = [Flat(item, is_written=False, is_reduced=True) for item in tensor_list]
+    _check_list(inputs, flat, entry)
     call = _call("reducescatter", flat.dtype, flat.shape, op)
-    arrays = [each.values for each in given]
-    found.member.perform(lambda: found.ways.reducescatter(flat.values, arrays, ufunc, call), call)
+    arrays = [item.values for item in inputs]
+    entry.member.perform(lambda: entry.ways.reducescatter(flat.values, arrays, ufunc, call), call)
     flat.bring_back()
 
 
 def send(tensor: Any, dst_rank: int, group_name: str = "default") -> None:
-    """Copy an array to another rank; returns once that has come to recv() it."""
-    found = joined(group_name)
-    _check_rank("dst_rank", dst_rank, found)
-    _transfer(tensor, found, source=found.group.rank, target=dst_rank)
+    """Send an array to ``dst_rank``. This blocks until that rank calls recv()."""
+    entry = joined(group_name)
+    _check_rank("dst_rank", dst_rank, entry)
+    _transfer(tensor, entry, source=entry.group.rank, target=dst_rank)
 
 
 def recv(tensor: Any, src_rank: int, group_name: str = "default") -> None:
-    """Write what another rank sends into an array of the same shape and type."""
-    found = joined(group_name)
-    _check_rank("src_rank", src_rank, found)
-    _transfer(tensor, found, source=src_rank, target=found.group.rank)
+    """Receive an array from ``src_rank`` into ``tensor``, which must have its shape and dtype."""
+    entry = joined(group_name)
+    _check_rank("src_rank", src_rank, entry)
+    _transfer(tensor, entry, source=src_rank, target=entry.group.rank)
 
 
-def _transfer(tensor: Any, found: Joined, *, source: int, target: int) -> None:
+def _transfer(tensor: Any, entry: Joined, *, source: int, target: int) -> None:
     if source == target:
         raise ValueError(f"rank {source} can't send to itself")
-    is_target = found.group.rank == target
+    is_target = entry.group.rank == target
     flat = Flat(tensor, is_written=is_target)
     call = _call(f"a transfer from rank {source} to rank {target}", flat.dtype, flat.shape)
-    found.member.perform(
-        lambda: found.ways.transfer(flat.bytes, call, source=source, target=target), call
+    entry.member.perform(
+        lambda: entry.ways.transfer(flat.bytes, call, source=source, target=target), call
     )
     if is_target:
         flat.bring_back()
@@ -124,27 +125,27 @@ def _transfer(tensor: Any, found: Joined, *, source: int, target: int) -> None:
 
 @lru_cache(maxsize=1000)
 def _call(
-    what: str, dtype: np.dtype[Any] | str, shape: tuple[int, ...], op: ReduceOp | None = None
+    operation: str, dtype: np.dtype[Any] | str, shape: tuple[int, ...], op: ReduceOp | None = None
 ) -> str:
-    """Return the words by which ranks know that they do the same."""
-    how = "" if op is None else f", {op.name}"
-    return f"{what} ({dtype} of shape {shape}{how})"
+    """Return the description of a call, which the ranks compare to detect a mismatch."""
+    op_name = "" if op is None else f", {op.name}"
+    return f"{operation} ({dtype} of shape {shape}{op_name})"
 
 
-def _check_rank(name: str, rank: int, found: Joined) -> None:
-    if type(rank) is not int or not 0 <= rank < found.group.size:
+def _check_rank(name: str, rank: int, entry: Joined) -> None:
+    if type(rank) is not int or not 0 <= rank < entry.group.size:
         raise ValueError(
-            f"{name}={rank!r}: the group {found.group.name!r} has the ranks from 0 to"
-            f" {found.group.size - 1}"
+            f"{name}={rank!r}: the group {entry.group.name!r} has the ranks from 0 to"
+            f" {entry.group.size - 1}"
         )
 
 
-def _check_list(arrays: Sequence[Flat], own: Flat, found: Joined) -> None:
-    if len(arrays) != found.group.size:
+def _check_list(arrays: Sequence[Flat], expected: Flat, entry: Joined) -> None:
+    if len(arrays) != entry.group.size:
         raise ValueError(f"tensor_list has {len(arrays)} arrays, not one for each rank")
-    for at, array in enumerate(arrays):
-        if (array.dtype, array.shape) != (own.dtype, own.shape):
+    for index, array in enumerate(arrays):
+        if (array.dtype, array.shape) != (expected.dtype, expected.shape):
             raise ValueError(
-                f"tensor_list[{at}] is {array.dtype} of shape {array.shape}, and tensor"
-                f" {own.dtype} of shape {own.shape}: they are alike"
+                f"tensor_list[{index}] is {array.dtype} of shape {array.shape}, and tensor"
+                f" {expected.dtype} of shape {expected.shape}: they must match"
             )

@@ -1,8 +1,7 @@
-"""The arrays of other ranks of this node, read where they lie in those processes.
+"""Reads the memory of another rank on this node directly, with process_vm_readv.
 
-What    Reach copies some bytes of another rank's memory into an array of this one, in one step of
-        the kernel. Whether the system allows that is found out by a trial (shm_algorithms.py).
-Never   writes to another process, or reads what a rank has not named.
+The system may forbid this (kernel.yama.ptrace_scope), so shm_algorithms.py probes it first. A rank
+reads only addresses that their owner has published, and never writes to another process.
 """
 
 from __future__ import annotations
@@ -18,17 +17,13 @@ from zray.util.collective.buffers import Array
 
 
 class _Piece(ctypes.Structure):
-    """struct iovec of the C library."""
+    """The C library's struct iovec."""
 
     _fields_ = (("address", ctypes.c_void_p), ("nbytes", ctypes.c_size_t))
 
 
 class Reach:
-    """The processes of some ranks.
-
-    Args:
-        processes: of each rank, by place.
-    """
+    """Reads from the processes of a node's ranks, given their pids in order."""
 
     def __init__(self, processes: Sequence[int]) -> None:
         self._processes = processes
@@ -38,25 +33,22 @@ class Reach:
             self._read.restype = ctypes.c_ssize_t
             self._read.argtypes = (ctypes.c_int, pointer, count, pointer, count, count)
         self.is_open: bool | None = None
-        """Whether all ranks can read from each other; None: nobody has tried."""
+        """Whether all ranks can read from each other, or None before the probe."""
 
-    def read(self, place: int, address: int, into: Array) -> bool:
-        """Fill an array with what another rank has at an address.
-
-        False where it can't be read: that process is gone, or the system does not allow it.
-        """
+    def read(self, local_rank: int, address: int, into: Array) -> bool:
+        """Fill an array from another rank's memory. Return False if it is dead or inaccessible."""
         if self._read is None:
             return False
-        at, left = into.ctypes.data, into.nbytes
-        while left:
-            here, there = _Piece(at, left), _Piece(address, left)
-            count = self._read(self._processes[place], here, 1, there, 1, 0)
+        target, remaining = into.ctypes.data, into.nbytes
+        while remaining:
+            local, remote = _Piece(target, remaining), _Piece(address, remaining)
+            count = self._read(self._processes[local_rank], local, 1, remote, 1, 0)
             if count <= 0:
                 return False
-            at, address, left = at + count, address + count, left - count
+            target, address, remaining = target + count, address + count, remaining - count
         return True
 
 
 def process_of(stream: socket.socket | None) -> int:
-    """Return the process at the other end of a stream, or this one; 0: the system can't tell."""
+    """Return the pid of a socket's peer (0 if unknown), or this process's pid for None."""
     return os.getpid() if stream is None else peer_credentials(stream).pid

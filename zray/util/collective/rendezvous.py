@@ -1,8 +1,7 @@
-"""The actor in which the ranks of a group find each other, and nodes exchange what they have.
+"""The rendezvous actor, through which ranks join a group and leaders exchange data.
 
-What    meeting() finds or starts it: one for each job and namespace, however many groups there are.
-        A rank that waits here waits asleep; large arrays pass by, as references.
-Never   looks into what is exchanged.
+There is one actor per job and namespace, for any number of groups. It is an async actor, so waiting
+ranks use no CPU. It treats payloads as opaque.
 """
 
 from __future__ import annotations
@@ -19,50 +18,50 @@ from zray.util.collective.roster import Roll
 from zray.util.state import rows
 
 _PATIENCE_S = 0.5
-"""A rank that joins asks again after so long. The actor ends only with its last call, and one of a
-rank that has died would keep the next meeting from beginning."""
+"""The interval at which a joining rank repeats its call. The actor cannot exit while a call is
+pending, so a dead rank's long call would block the next rendezvous."""
 _LOOK_S = 1.0
-"""After so long a wait for ranks of other nodes, and again, this looks whether they live."""
+"""The interval at which an exchange checks whether the missing ranks are alive."""
 _LIVES_MAX = 1000
 
 
 class Person(NamedTuple):
-    """A rank, as the others have to know it."""
+    """The identity and address of a rank."""
 
     rank: int
     worker: str
-    """Id of its process, empty for a driver."""
+    """The id of its process, or "" for a driver."""
     actor: str
-    """Id of the actor that it is, empty for a task or a driver."""
+    """The id of its actor, or "" for a task or a driver."""
     node: str
     address: str
-    """Where those of its node reach it."""
+    """The Unix socket at which the other ranks of its node connect."""
 
 
 class Life(NamedTuple):
-    """A group that has come together."""
+    """The members of a complete group."""
 
     key: bytes
-    """Nobody else knows it."""
+    """A secret that only the members know."""
     people: list[Person]
 
 
 class Refused(NamedTuple):
-    """Why a rank can't join, or who has not come."""
+    """The reason why a rank cannot join, or the ranks that did not arrive in time."""
 
     text: str = ""
     missing: Sequence[int] = ()
 
 
 class Ended(NamedTuple):
-    """A rank that is gone, with its last words; without any it has died."""
+    """A rank that is gone, and its exit reason. An empty reason means that it died."""
 
     rank: int
     words: str
 
 
 class Declared(NamedTuple):
-    """The place of an actor in a group that a driver has made for it."""
+    """An actor's assignment in a group from create_collective_group()."""
 
     size: int
     rank: int
@@ -70,106 +69,105 @@ class Declared(NamedTuple):
 
 
 def meeting() -> Any:
-    """Return the handle of the actor."""
+    """Return the job's rendezvous actor, and create it if necessary."""
     options = {"num_cpus": 0, "max_concurrency": 10_000, "get_if_exists": True}
     name = f"zray.util.collective:{get_runtime_context().get_job_id()}"
     return remote(_Meeting).options(name=name, **options).remote()
 
 
 class _Open:
-    """A roll, and who waits for it."""
+    """A join or an exchange that is waiting for ranks."""
 
     def __init__(self, ranks: Sequence[int]) -> None:
         self.roll = Roll(ranks)
         self.whole = asyncio.Event()
         self.life = Life(secrets.token_bytes(16), [])
-        """For those who join."""
+        """Used only for a join."""
 
 
 class _Meeting:
-    """The actor. What can't be done is an answer, not an error with a traceback."""
+    """The actor. It reports failures by return value, to avoid tracebacks."""
 
     def __init__(self) -> None:
         self._joining: dict[str, _Open] = {}
         self._exchanges: dict[tuple[bytes, Any], _Open] = {}
         self._people: dict[bytes, dict[int, Person]] = {}
-        """By rank, of the groups that lived last."""
+        """The members of the most recently used groups, by key and rank."""
         self._gone: dict[bytes, dict[int, Ended]] = {}
-        """Of those: who has ended the group on its node, or has left it."""
+        """The ranks of those groups that have aborted or left."""
         self._declared: dict[str, dict[str, Declared]] = {}
         self._lives: dict[str, bytes] = {}
-        """The key of the newest group of each name."""
+        """The key of the newest group with each name."""
 
     # -- joining ---------------------------------------------------------------------------------
 
     async def join(
-        self, name: str, person: Person, *, size: int, limit_s: float
+        self, name: str, info: Person, *, size: int, limit_s: float
     ) -> Life | Refused | None:
-        """Return who is in the group, once all ranks have come; None: ask again."""
-        for key, people in self._people.items():
-            if people.get(person.rank) == person:
-                return Life(key, list(people.values()))
-        room = self._joining.get(name)
-        if room is None:
-            room = self._joining[name] = _Open(range(size))
-        if size != len(room.roll.ranks):
-            for other in room.roll.here:
+        """Return the membership when all ranks have joined. None means that the rank must retry."""
+        for key, members in self._people.items():
+            if members.get(info.rank) == info:
+                return Life(key, list(members.values()))
+        pending = self._joining.get(name)
+        if pending is None:
+            pending = self._joining[name] = _Open(range(size))
+        if size != len(pending.roll.ranks):
+            for other in pending.roll.here:
                 if not await _lives(other):
-                    self._strike(name, room, other)
-            if self._joining.get(name) is not room:
-                return await self.join(name, person, size=size, limit_s=limit_s)
+                    self._strike(name, pending, other)
+            if self._joining.get(name) is not pending:
+                return await self.join(name, info, size=size, limit_s=limit_s)
             return Refused(
-                f"rank {person.rank} makes the group {name!r} with world_size={size}, and others"
-                f" with {len(room.roll.ranks)}"
+                f"rank {info.rank} makes the group {name!r} with world_size={size}, and others"
+                f" with {len(pending.roll.ranks)}"
             )
-        before: Person | None = room.roll.brought_by(person.rank)
-        if before is not None and before != person:
-            if await _lives(before):
-                who = f"process {before.worker}" if before.worker else "a driver"
-                return Refused(f"rank {person.rank} of the group {name!r} is taken, by {who}")
-            if self._joining.get(name) is not room:  # They have begun without this one.
-                return await self.join(name, person, size=size, limit_s=limit_s)
-        if before != person:
-            room.roll.came(person.rank, person)
-        if not room.roll.missing:
-            # Who came first may have died since, and nobody could connect to it.
-            for other in room.roll.everything:
-                if other != person and not await _lives(other):
-                    self._strike(name, room, other)
-            if not room.roll.missing and self._joining.get(name) is room:
+        previous: Person | None = pending.roll.brought_by(info.rank)
+        if previous is not None and previous != info:
+            if await _lives(previous):
+                holder = f"process {previous.worker}" if previous.worker else "a driver"
+                return Refused(f"rank {info.rank} of the group {name!r} is taken, by {holder}")
+            if self._joining.get(name) is not pending:  # The group was formed meanwhile.
+                return await self.join(name, info, size=size, limit_s=limit_s)
+        if previous != info:
+            pending.roll.came(info.rank, info)
+        if not pending.roll.missing:
+            # An early rank may have died since it joined, and the others could not connect to it.
+            for other in pending.roll.everything:
+                if other != info and not await _lives(other):
+                    self._strike(name, pending, other)
+            if not pending.roll.missing and self._joining.get(name) is pending:
                 del self._joining[name]
-                room.life.people.extend(room.roll.everything)
-                self._keep(name, room.life)
-                room.whole.set()
-        # All may have come, and somebody looks whether they live: then nobody is late.
-        wait_s = min(limit_s, _PATIENCE_S) if room.roll.missing else _PATIENCE_S
+                pending.life.people.extend(pending.roll.everything)
+                self._keep(name, pending.life)
+                pending.whole.set()
+        # If all ranks are present and only the liveness check is running, none has timed out.
+        wait_s = min(limit_s, _PATIENCE_S) if pending.roll.missing else _PATIENCE_S
         try:
-            await asyncio.wait_for(room.whole.wait(), wait_s)
+            await asyncio.wait_for(pending.whole.wait(), wait_s)
         except TimeoutError:
-            missing = room.roll.missing
+            missing = pending.roll.missing
             if limit_s > _PATIENCE_S or not missing:
                 return None
-            self._strike(name, room, person)
+            self._strike(name, pending, info)
             return Refused(missing=missing)
-        return room.life
+        return pending.life
 
-    async def gave_up(self, name: str, person: Person) -> None:
-        """A rank was interrupted while it waited for the others."""
-        room = self._joining.get(name)
-        if room is not None:
-            self._strike(name, room, person)
+    async def withdraw(self, name: str, info: Person) -> None:
+        """Withdraw a rank that was interrupted while it waited for the others."""
+        pending = self._joining.get(name)
+        if pending is not None:
+            self._strike(name, pending, info)
 
-    def _strike(self, name: str, room: _Open, person: Person) -> None:
-        """Take a rank off a roll, which is over when nobody is left on it."""
-        room.roll.went(person.rank, person)
-        if not room.roll.here and self._joining.get(name) is room:
+    def _strike(self, name: str, pending: _Open, info: Person) -> None:
+        """Remove a rank from a pending join, and drop the join if it is empty."""
+        pending.roll.went(info.rank, info)
+        if not pending.roll.here and self._joining.get(name) is pending:
             del self._joining[name]
 
-    def _keep(self, name: str, life: Life) -> None:
-        """Remember who is in a group."""
-        self._lives[name] = life.key
-        self._people[life.key] = {person.rank: person for person in life.people}
-        self._gone[life.key] = {}
+    def _keep(self, name: str, membership: Life) -> None:
+        self._lives[name] = membership.key
+        self._people[membership.key] = {info.rank: info for info in membership.people}
+        self._gone[membership.key] = {}
         while len(self._people) > _LIVES_MAX:
             self._forget(next(iter(self._people)))
 
@@ -177,7 +175,7 @@ class _Meeting:
         del self._people[key], self._gone[key]
 
     async def end(self, name: str, key: bytes, ended: Ended) -> None:
-        """Hear from a rank that has ended its group, or has left it."""
+        """Handle a rank that has aborted or left its group."""
         if self._lives.get(name) == key:
             del self._lives[name]
             self._declared.pop(name, None)
@@ -185,79 +183,85 @@ class _Meeting:
             self._went(key, ended.rank, ended)
 
     def _went(self, key: bytes, rank: int, ended: Ended) -> None:
-        """Wake who waits for a rank that will not come."""
+        """Mark a rank as gone, and wake the exchanges that wait for it."""
         self._gone[key][rank] = ended
-        for (of, _turn), room in self._exchanges.items():
-            if of == key and rank in room.roll.missing:
-                room.whole.set()
+        for (group_key, _exchange_id), pending in self._exchanges.items():
+            if group_key == key and rank in pending.roll.missing:
+                pending.whole.set()
         if len(self._gone[key]) == len(self._people[key]):
             self._forget(key)
 
-    # -- groups that a driver makes --------------------------------------------------------------
+    # -- declared groups -------------------------------------------------------------------------
 
-    async def declare(self, name: str, places: Mapping[str, Declared]) -> None:
-        """Keep who is which rank, by actor; a group of that name that was made before is over."""
-        self._lives.pop(name, None)  # Its end would else take this with it.
-        self._declared[name] = dict(places)
+    async def declare(self, name: str, assignments: Mapping[str, Declared]) -> None:
+        """Store each actor's assignment, replacing an earlier group with this name."""
+        self._lives.pop(name, None)  # The old group's end must not delete the declaration.
+        self._declared[name] = dict(assignments)
 
     async def declared(self, name: str, actor: str) -> Declared | None:
-        """Return the place of an actor; None where it has none."""
         return self._declared.get(name, {}).get(actor)
 
     # -- between nodes ---------------------------------------------------------------------------
 
     async def exchange(
-        self, key: bytes, turn: Any, rank: int, *, ranks: Sequence[int], brings: Any, limit_s: float
+        self,
+        key: bytes,
+        exchange_id: Any,
+        rank: int,
+        *,
+        ranks: Sequence[int],
+        payload: Any,
+        limit_s: float,
     ) -> list[Any] | Ended | Refused:
-        """Return what all these ranks have brought to this turn."""
-        if key in self._people:  # What is in use is forgotten last.
+        """Wait for all `ranks` to reach this exchange, and return their payloads."""
+        if key in self._people:  # Mark the group as recently used.
             self._people[key] = self._people.pop(key)
-        room = self._exchanges.get((key, turn))
-        if room is None:
-            room = self._exchanges[key, turn] = _Open(ranks)
-        room.roll.came(rank, brings)
-        if not room.roll.missing:
-            room.whole.set()
+        pending = self._exchanges.get((key, exchange_id))
+        if pending is None:
+            pending = self._exchanges[key, exchange_id] = _Open(ranks)
+        pending.roll.came(rank, payload)
+        if not pending.roll.missing:
+            pending.whole.set()
         deadline = asyncio.get_running_loop().time() + limit_s
         try:
-            while room.roll.missing:
-                gone = self._gone.get(key)
-                if gone is None:  # All have gone, this one too.
+            while pending.roll.missing:
+                lost = self._gone.get(key)
+                if lost is None:  # All ranks have left, including this one.
                     return Ended(rank, f"{rank} {LEFT}")
-                for missing in room.roll.missing:
-                    if missing in gone:
-                        return gone[missing]
+                for missing in pending.roll.missing:
+                    if missing in lost:
+                        return lost[missing]
                 left_s = deadline - asyncio.get_running_loop().time()
                 if left_s <= 0:
-                    return Refused(missing=room.roll.missing)
+                    return Refused(missing=pending.roll.missing)
                 try:
-                    await asyncio.wait_for(room.whole.wait(), min(left_s, _LOOK_S))
+                    await asyncio.wait_for(pending.whole.wait(), min(left_s, _LOOK_S))
                 except TimeoutError:
-                    await self._look_for(key, room.roll.missing)
+                    await self._look_for(key, pending.roll.missing)
         finally:
-            self._exchanges.pop((key, turn), None)
-        return room.roll.everything
+            self._exchanges.pop((key, exchange_id), None)
+        return pending.roll.everything
 
     async def _look_for(self, key: bytes, ranks: Sequence[int]) -> None:
-        """Look whether ranks that are waited for live."""
+        """Mark those of these ranks that have died as gone."""
         for rank in ranks:
-            people = self._people.get(key, {})
-            if rank in people and not await _lives(people[rank]) and key in self._people:
+            members = self._people.get(key, {})
+            if rank in members and not await _lives(members[rank]) and key in self._people:
                 self._went(key, rank, Ended(rank, ""))
 
 
-async def _lives(person: Person) -> bool:
-    return await asyncio.get_running_loop().run_in_executor(None, lives, person)
+async def _lives(info: Person) -> bool:
+    return await asyncio.get_running_loop().run_in_executor(None, lives, info)
 
 
-def lives(person: Person) -> bool:
-    """Return whether a rank lives; of a driver nobody here could say that it does not."""
-    if not person.worker:
+def lives(info: Person) -> bool:
+    """Return whether a rank is alive. A driver cannot be checked, and counts as alive."""
+    if not info.worker:
         return True
-    # An actor that was killed is dead at once, and its process some time later.
-    of, filters = "workers", [("worker_id", "=", person.worker)]
-    if person.actor:
+    # A killed actor is dead at once, whereas its process exits later.
+    of, filters = "workers", [("worker_id", "=", info.worker)]
+    if info.actor:
         of = "actors"
-        filters += [("actor_id", "=", person.actor), ("state", "!=", "DEAD")]
+        filters += [("actor_id", "=", info.actor), ("state", "!=", "DEAD")]
     known = rows(of, filters=filters, raise_on_missing_output=False)
     return bool(known) or bool(known.missing)

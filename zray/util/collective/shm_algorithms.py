@@ -1,10 +1,8 @@
-"""Each operation among ranks of one node, as steps between which they meet.
+"""The operations among the ranks of one node, as generators in which each yield is a barrier.
 
-What    Generators: what stands before a yield is written for the others, and what stands behind it
-        reads what they have written. All ranks take the same number of steps. Every result is put
-        together in the order of the ranks, so that all have the same bits.
-Never   waits, or looks at a clock: who runs the steps has the ranks meet (intra_node.py; in tests a
-        simulation in any order).
+A rank writes its lane before a yield and reads the other lanes after it. All ranks take the same
+number of steps. Reductions always combine in rank order, so all ranks get bit-identical results.
+The generators never block: intra_node.py runs them, and tests interleave them in any order.
 """
 
 from __future__ import annotations
@@ -17,35 +15,34 @@ import numpy as np
 from zray.util.collective.buffers import BYTES, Array, Lanes, Reads
 
 DIRECT_BYTES = 32 << 10
-"""Up to here each of many ranks reduces everything itself: a second meeting costs more."""
+"""Up to this size each rank reduces the whole array, because a second barrier would cost more."""
 REACHED_BYTES = 64 << 20
-"""From here on ranks read each other's arrays where they lie, if they can. On two cores that took
-0.7 times as long as lanes with 2 ranks, and 0.3 with 4. From 1 to 32 MiB it
-took 1.2 to 2.2 times as long."""
+"""From this size on, ranks read each other's memory directly if they can. On two cores that took
+0.7 times as long as lanes with 2 ranks, and 0.3 times with 4. From 1 to 32 MiB it took 1.2 to 2.2
+times as long."""
 _READ_BYTES = 256 << 10
-"""Read at a time: it stays in the cache until it is reduced."""
+"""The size of one direct read, which stays in the cache until it is reduced."""
 _NUMBER = np.dtype(np.int64)
 
 
 def barrier() -> Iterator[None]:
-    """Meet."""
     yield
 
 
 def allreduce(lanes: Lanes, array: Array, ufunc: np.ufunc) -> Iterator[None]:
-    """Put the arrays of all together, in each rank's own."""
-    reach = lanes.reach
-    if lanes.size > 1 and reach is not None and array.nbytes >= REACHED_BYTES:
-        if reach.is_open is None:
-            yield from _trial(lanes, reach)
-        if reach.is_open:
-            yield from _each_reduces_where_they_lie(lanes, array, ufunc, reach)
+    """Reduce the arrays of all ranks in place."""
+    peer_reader = lanes.reach
+    if lanes.size > 1 and peer_reader is not None and array.nbytes >= REACHED_BYTES:
+        if peer_reader.is_open is None:
+            yield from _trial(lanes, peer_reader)
+        if peer_reader.is_open:
+            yield from _each_reduces_where_they_lie(lanes, array, ufunc, peer_reader)
             return
     yield from _reduction(lanes, array, ufunc, takes=True)
 
 
 def reduce(lanes: Lanes, array: Array, ufunc: np.ufunc, *, root: int) -> Iterator[None]:
-    """Put the arrays of all together in that of one rank; the others' stay as they are."""
+    """Reduce the arrays of all ranks into that of `root`. The others are unchanged."""
     return _reduction(lanes, array, ufunc, takes=lanes.place == root)
 
 
@@ -58,113 +55,113 @@ def _reduction(lanes: Lanes, array: Array, ufunc: np.ufunc, *, takes: bool) -> I
 
 
 def _each_reduces(lanes: Lanes, array: Array, ufunc: np.ufunc, *, takes: bool) -> Iterator[None]:
-    """Let who takes the result read all arrays.
+    """Let each rank that needs the result reduce all arrays.
 
-    With two ranks this is as much work as to reduce half each, with half as many meetings.
+    With two ranks this is as much work as reducing half each, and needs half as many barriers.
     """
     dtype = array.dtype
     step = lanes.lane_bytes // dtype.itemsize
-    for at in range(0, array.size or 1, step):
-        part = array[at : at + step]
+    for start in range(0, array.size or 1, step):
+        part = array[start : start + step]
         lanes.own(dtype)[: part.size] = part
         yield
         if takes:
             parts = [lane[: part.size] for lane in lanes.met(dtype)]
             if lanes.size == 2:
-                parts[lanes.place] = part  # It is nearer than its copy in the lane.
+                parts[lanes.place] = part  # It is more likely in the cache than its copy.
             fold(ufunc, parts, out=part)
 
 
 def _each_reduces_its_share(
     lanes: Lanes, array: Array, ufunc: np.ufunc, *, takes: bool
 ) -> Iterator[None]:
-    """Go through the array in pieces, of which each rank reduces its share for all.
+    """Run a pipelined reduce-scatter and allgather, one piece of the array at a time.
 
-    A lane has room for a piece, in a slot for each rank's share. A rank writes no share of its own
-    for the others; in that slot it has its reduced share of the piece before. So the ranks meet
-    once for each piece, and once more at the end.
+    A lane holds one piece, in one slot per rank's share. A rank need not publish its own share, so
+    that slot carries its reduced share of the previous piece. This takes one barrier per piece, and
+    one more at the end.
     """
-    dtype, size, place = array.dtype, lanes.size, lanes.place
+    dtype, size, local_rank = array.dtype, lanes.size, lanes.place
     slot = lanes.lane_bytes // dtype.itemsize // size
-    before: list[Array] = []
-    for at in range(0, array.size + slot * size, slot * size):
-        shares = _shares(array[at : at + slot * size], size)
-        own = lanes.own(dtype)
+    previous_shares: list[Array] = []
+    for start in range(0, array.size + slot * size, slot * size):
+        shares = _shares(array[start : start + slot * size], size)
+        write_lane = lanes.own(dtype)
         for other, share in enumerate(shares):
-            if other != place:
-                own[other * slot : other * slot + share.size] = share
+            if other != local_rank:
+                write_lane[other * slot : other * slot + share.size] = share
         yield
-        met = lanes.met(dtype)
+        read_lanes = lanes.met(dtype)
         if takes:
-            for other, share in enumerate(before):
-                share[:] = met[other][other * slot : other * slot + share.size]
-        first, last = place * slot, place * slot + shares[place].size
+            for other, share in enumerate(previous_shares):
+                share[:] = read_lanes[other][other * slot : other * slot + share.size]
+        first, last = local_rank * slot, local_rank * slot + shares[local_rank].size
         if first < last:
-            parts = [lane[first:last] for lane in met]
-            parts[place] = shares[place]
+            parts = [lane[first:last] for lane in read_lanes]
+            parts[local_rank] = shares[local_rank]
             fold(ufunc, parts, out=lanes.own(dtype)[first:last])
-        before = shares
+        previous_shares = shares
 
 
-def _trial(lanes: Lanes, reach: Reads) -> Iterator[None]:
-    """Find out whether all ranks can read from each other."""
-    word, found = np.array([lanes.place + 1]), np.zeros(1, _NUMBER)
-    lanes.own(_NUMBER)[0] = word.ctypes.data
+def _trial(lanes: Lanes, peer_reader: Reads) -> Iterator[None]:
+    """Probe whether all ranks can read each other's memory."""
+    marker, copied = np.array([lanes.place + 1]), np.zeros(1, _NUMBER)
+    lanes.own(_NUMBER)[0] = marker.ctypes.data
     yield
     can_read = all(
-        place == lanes.place or (reach.read(place, int(lane[0]), found) and found[0] == place + 1)
-        for place, lane in enumerate(lanes.met(_NUMBER))
+        local_rank == lanes.place
+        or (peer_reader.read(local_rank, int(lane[0]), copied) and copied[0] == local_rank + 1)
+        for local_rank, lane in enumerate(lanes.met(_NUMBER))
     )
     lanes.own(_NUMBER)[0] = can_read
     yield
-    reach.is_open = all(lane[0] for lane in lanes.met(_NUMBER))
+    peer_reader.is_open = all(lane[0] for lane in lanes.met(_NUMBER))
 
 
 def _each_reduces_where_they_lie(
-    lanes: Lanes, array: Array, ufunc: np.ufunc, reach: Reads
+    lanes: Lanes, array: Array, ufunc: np.ufunc, peer_reader: Reads
 ) -> Iterator[None]:
-    """Let each rank reduce its share of all arrays, then take the others' shares.
+    """Run a reduce-scatter and an allgather that read the other ranks' arrays directly.
 
-    The ranks meet three times, however large the arrays are, and no byte is written only to be read
-    by others. Nobody writes where another one reads: until the second meeting each writes its own
-    share and reads that from the others, then it is the other way round.
+    This takes three barriers for any size, and no intermediate copies. Reads never race with
+    writes: until the second barrier a rank writes only its own share and reads that share from the
+    others, and afterwards it does the opposite.
     """
-    size, place, nbytes = lanes.size, lanes.place, array.itemsize
+    size, local_rank, nbytes = lanes.size, lanes.place, array.itemsize
     lanes.own(_NUMBER)[0] = array.ctypes.data
     yield
     addresses = [int(lane[0]) for lane in lanes.met(_NUMBER)]
-    cuts = [array.size * each // size for each in range(size + 1)]
+    cuts = [array.size * rank // size for rank in range(size + 1)]
     total, other = (np.empty(_READ_BYTES // nbytes, array.dtype) for _ in range(2))
     was_read = True
 
-    def part_of(each: int, first: int, into: Array) -> Array:
+    def part_of(rank: int, first: int, into: Array) -> Array:
         nonlocal was_read
-        if each == place:
+        if rank == local_rank:
             return array[first : first + into.size]
-        was_read = was_read and reach.read(each, addresses[each] + first * nbytes, into)
+        was_read = was_read and peer_reader.read(rank, addresses[rank] + first * nbytes, into)
         return into
 
-    for first in range(cuts[place], cuts[place + 1], total.size):
-        count = min(total.size, cuts[place + 1] - first)
+    for first in range(cuts[local_rank], cuts[local_rank + 1], total.size):
+        count = min(total.size, cuts[local_rank + 1] - first)
         sum_, next_ = total[:count], other[:count]
         ufunc(part_of(0, first, sum_), part_of(1, first, next_), out=sum_)
-        for each in range(2, size):
-            ufunc(sum_, part_of(each, first, next_), out=sum_)
+        for rank in range(2, size):
+            ufunc(sum_, part_of(rank, first, next_), out=sum_)
         array[first : first + count] = sum_
     yield
-    for each, (first, last) in enumerate(pairwise(cuts)):
-        if each != place:
-            part_of(each, first, array[first:last])
+    for rank, (first, last) in enumerate(pairwise(cuts)):
+        if rank != local_rank:
+            part_of(rank, first, array[first:last])
     yield
-    if not was_read:  # Who is gone has not come to this.
+    if not was_read:  # A dead rank would already have failed the barrier.
         raise OSError("the memory of another rank could be read before, and can't be read now")
 
 
 def broadcast(lanes: Lanes, data: Array, *, root: int) -> Iterator[None]:
-    """Copy the bytes of one rank into those of all others."""
     step = lanes.lane_bytes
-    for at in range(0, data.size or 1, step):
-        part = data[at : at + step]
+    for start in range(0, data.size or 1, step):
+        part = data[start : start + step]
         if lanes.place == root:
             lanes.own(BYTES)[: part.size] = part
         yield
@@ -173,41 +170,40 @@ def broadcast(lanes: Lanes, data: Array, *, root: int) -> Iterator[None]:
 
 
 def allgather(lanes: Lanes, results: Sequence[Array], data: Array) -> Iterator[None]:
-    """Copy the bytes of each rank into one of the results of all."""
     step = lanes.lane_bytes
-    for at in range(0, data.size or 1, step):
-        part = data[at : at + step]
+    for start in range(0, data.size or 1, step):
+        part = data[start : start + step]
         lanes.own(BYTES)[: part.size] = part
         yield
         for result, lane in zip(results, lanes.met(BYTES), strict=True):
-            result[at : at + part.size] = lane[: part.size]
+            result[start : start + part.size] = lane[: part.size]
 
 
 def reducescatter(
     lanes: Lanes, result: Array, arrays: Sequence[Array], ufunc: np.ufunc
 ) -> Iterator[None]:
-    """Put together what all ranks have for this one; each has an array for every rank."""
+    """Reduce `arrays[i]` over all ranks into the result of rank i."""
     dtype = result.dtype
     step = lanes.lane_bytes // dtype.itemsize // lanes.size
     begin = lanes.place * step
-    for at in range(0, result.size or 1, step):
-        own = lanes.own(dtype)
+    for start in range(0, result.size or 1, step):
+        write_lane = lanes.own(dtype)
         for other, array in enumerate(arrays):
-            part = array[at : at + step]
-            own[other * step : other * step + part.size] = part
+            part = array[start : start + step]
+            write_lane[other * step : other * step + part.size] = part
         yield
-        out = result[at : at + step]
+        out = result[start : start + step]
         fold(ufunc, [lane[begin : begin + out.size] for lane in lanes.met(dtype)], out=out)
 
 
 def _shares(piece: Array, size: int) -> list[Array]:
-    """Return the part of each rank in a piece of an array."""
-    cuts = [piece.size * place // size for place in range(size + 1)]
+    """Split a piece into one share per rank."""
+    cuts = [piece.size * local_rank // size for local_rank in range(size + 1)]
     return [piece[first:last] for first, last in pairwise(cuts)]
 
 
 def fold(ufunc: np.ufunc, parts: Sequence[Array], *, out: Array) -> None:
-    """Reduce some arrays in their order; none but the first two may lie where the result goes."""
+    """Reduce arrays in order. Only the first two may share memory with `out`."""
     if len(parts) == 1:
         out[:] = parts[0]
         return

@@ -1,9 +1,4 @@
-"""What a reduction does, and who does it, under Ray's names.
-
-What    ReduceOp, with the function of numpy for each; Backend, with what is said of those that are
-        not here.
-Never   reduces.
-"""
+"""ReduceOp and Backend, under Ray's names."""
 
 from __future__ import annotations
 
@@ -14,7 +9,7 @@ import numpy as np
 
 
 class ReduceOp(Enum):
-    """How elements at the same place are put together."""
+    """The element-wise operation of a reduction."""
 
     SUM = 0
     PRODUCT = 1
@@ -31,7 +26,7 @@ UFUNCS: dict[ReduceOp, np.ufunc] = {
 
 
 class Backend:
-    """Names that Ray's programs give; zray has one way, and takes it for "gloo"."""
+    """Ray's backend names. zray has one implementation, which it uses for "gloo"."""
 
     GLOO = "gloo"
     TORCH_GLOO = "torch_gloo"
@@ -39,14 +34,11 @@ class Backend:
     MPI = "mpi"
 
     def __new__(cls, name: Any) -> Any:
-        """Return the name of a backend that is here.
-
-        Raises ValueError for any other.
-        """
-        known = str(name).lower()
-        if known in (cls.GLOO, cls.TORCH_GLOO):
-            return known
+        """Return the normalized name of a supported backend, or raise ValueError."""
+        normalized = str(name).lower()
+        if normalized in (cls.GLOO, cls.TORCH_GLOO):
+            return normalized
         raise ValueError(
-            f"backend={name!r}: zray reduces numpy arrays and tensors in the memory of CPUs, which"
+            f"backend={name!r}: zray reduces numpy arrays and tensors in CPU memory, which"
             " is backend='gloo'; for tensors on GPUs use torch.distributed in the actors"
         )

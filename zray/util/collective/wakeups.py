@@ -1,8 +1,7 @@
-"""How ranks of one node wake each other, and notice that one is gone.
+"""Sockets through which the ranks of one node wake each other and detect a death.
 
-What    A stream between each two ranks. A byte on it wakes who sleeps; its end says that the other
-        process is gone, however it died.
-Never   says what to wake up for: that stands in shared memory.
+Each pair of ranks has one socket. A byte wakes a sleeping rank, which then checks shared memory.
+End of file means that the peer is gone, however it exited.
 """
 
 from __future__ import annotations
@@ -13,43 +12,38 @@ import socket
 from zray.util.collective.process_vm import process_of
 
 _BYTES = 256
-"""Read at once: rings that came while nobody slept."""
+"""The size of a read, which also drains the wakeups that arrived while the rank was awake."""
 _SLEEP_S_MAX = 3600.0
 """epoll counts milliseconds in 32 bits."""
 
 
 class Bells:
-    """The streams of one rank.
-
-    Args:
-        streams: one to each other rank, by its number.
-    """
+    """One rank's sockets to the other ranks of its node, by rank."""
 
     def __init__(self, streams: dict[int, socket.socket]) -> None:
         self._streams = streams
         self._poller = select.epoll()
         self._ranks = {stream.fileno(): rank for rank, stream in streams.items()}
         self.gone: set[int] = set()
-        """Ranks whose stream has ended."""
+        """The ranks whose socket has closed."""
         for stream in streams.values():
             stream.setblocking(False)
             self._poller.register(stream, select.EPOLLIN)
 
     def process_of(self, rank: int) -> int:
-        """Return the process of a rank: that at the other end of its stream, or else this one."""
+        """Return the pid of a rank on this node."""
         return process_of(self._streams.get(rank))
 
     def ring(self, rank: int) -> None:
-        """Wake a rank that sleeps."""
         try:
             self._streams[rank].send(b"\0")
         except BlockingIOError:
-            pass  # So many rings wait there that it wakes up.
+            pass  # The buffer is full of pending wakeups.
         except OSError:
-            pass  # It is gone, which whoever waits for it next reads from its stream.
+            pass  # The rank is gone, which the next wait for it detects.
 
     def sleep(self, timeout_s: float) -> None:
-        """Return at the next ring, when a rank goes, or when the time is over."""
+        """Sleep until a wakeup arrives, a rank disconnects or the timeout expires."""
         for fd, _events in self._poller.poll(min(timeout_s, _SLEEP_S_MAX)):
             rank = self._ranks[fd]
             try:
@@ -58,16 +52,16 @@ class Bells:
             except BlockingIOError:
                 continue
             except OSError:
-                pass  # Reset: it went with rings unread.
+                pass  # The peer closed with unread wakeups.
             self.gone.add(rank)
             self._poller.unregister(fd)
 
     def close(self) -> None:
-        """End all streams, so that the others notice; children that have them as well or not."""
+        """Shut down all sockets, so that peers notice even if a forked child still holds them."""
         for stream in self._streams.values():
             try:
                 stream.shutdown(socket.SHUT_RDWR)
             except OSError:
-                pass  # The other side was first.
+                pass  # The peer has already closed it.
             stream.close()
         self._poller.close()

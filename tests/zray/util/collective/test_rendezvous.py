@@ -39,9 +39,9 @@ def test_who_was_interrupted_comes_again_even_to_another_size(
         assert await place.join("g", person(0), size=2, limit_s=9) is None
         taken = await place.join("g", person(0, 1), size=2, limit_s=9)
         assert "is taken, by process worker0" in taken.text
-        await place.gave_up("g", person(0))
+        await place.withdraw("g", person(0))
         assert await place.join("g", person(0, 1), size=2, limit_s=9) is None
-        await place.gave_up("g", person(0, 1))
+        await place.withdraw("g", person(0, 1))
         assert isinstance(await place.join("g", person(0, 2), size=1, limit_s=9), Life)
 
     asyncio.run(meet())
@@ -100,7 +100,7 @@ def test_a_group_in_use_is_remembered_longer_than_newer_ones(
     monkeypatch.setattr(rendezvous, "_LIVES_MAX", 2)
 
     async def ask(life: Life) -> Any:
-        waits = {"ranks": [0, 1], "brings": None, "limit_s": 0.0}
+        waits = {"ranks": [0, 1], "payload": None, "limit_s": 0.0}
         return await place.exchange(life.key, 1, 0, **waits)
 
     async def meet() -> None:
