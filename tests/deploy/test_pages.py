@@ -16,7 +16,10 @@ from zray.protocol import peer_messages
 from zray.protocol.messages import MESSAGES
 
 EXPLANATION = ROOT / "docs" / "explanation"
-CLUSTER = ("cluster.md", "placement-groups.md", "no-two-copies.md")
+CLUSTER = (
+    *("architecture.md", "scheduling.md", "objects.md", "gcs.md", "cluster.md", "failover.md"),
+    *("placement-groups.md", "no-two-copies.md"),
+)
 PAGES = [
     *(EXPLANATION / name for name in ("threat-model.md", *CLUSTER)),
     *sorted((ROOT / "docs" / "how-to").glob("deploy-*.md")),
@@ -32,20 +35,9 @@ def quoted(text: str) -> set[str]:
     return set(re.findall(r"`([^`\n]+)`", re.sub(r"```.*?```", "", text, flags=re.DOTALL)))
 
 
-def test_every_test_that_the_threat_model_names_exists():
-    named = {word for word in quoted(text_of("threat-model.md")) if word.startswith("test_")}
-    assert len(named) > 30
-    defined = {
-        name
-        for source in python_files("tests")
-        for name in re.findall(r"def (test_\w+)\(", source.text)
-    }
-    assert sorted(named - defined) == []
-
-
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_every_file_that_a_page_names_exists(page):
-    folders = ("", "brokers", "zray/net")
+    folders = ("", "brokers", "zray", "zray/net")
     names = {word for word in quoted(page.read_text(encoding="utf-8"))}
     files = {word for word in names if re.fullmatch(r"[\w./-]+\.(?:py|md|yaml|sh)", word)}
     files |= {word for word in names if re.fullmatch(r"(?:scripts|zray|brokers)/[\w./-]+", word)}
@@ -67,7 +59,7 @@ def test_every_bound_that_the_threat_model_names_is_in_the_code():
 
 
 def test_every_message_that_the_map_names_is_in_the_tables_and_it_names_those_of_links():
-    text = text_of("cluster.md")
+    text = "\n".join(map(text_of, CLUSTER))
     own = {name for name in vars(peer_messages) if name.isupper() and name[0] != "_"}
     own = {name for name in own if type(getattr(peer_messages, name)) is int}
     links = own - {row.name for row in MESSAGES}

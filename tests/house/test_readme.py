@@ -65,6 +65,20 @@ def test_the_readme_can_be_read_in_five_minutes():
     assert len(lines) < README_LINES_MAX
 
 
+def test_every_link_to_a_section_finds_its_heading():
+    def anchors(page: Path) -> set[str]:
+        headings = re.findall(r"^#+ (.*)", BLOCK.sub("", page.read_text("utf-8")), re.MULTILINE)
+        return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+    problems = [
+        f"{page.relative_to(ROOT)}: {target}#{anchor}"
+        for page in (*pages(), ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md")
+        for target, anchor in re.findall(r"\]\(([^):#\s]*)#([^)]+)\)", page.read_text("utf-8"))
+        if anchor not in anchors(page.parent / target if target else page)
+    ]
+    assert not problems, report(problems)
+
+
 def test_every_link_leads_to_a_file():
     problems = [
         f"{page.relative_to(ROOT)}: {target}"
