@@ -323,7 +323,7 @@ def state_page() -> str:
         "`zray.util.state` has for each class `list_…(filters=…, limit=100, detail=False)`, for"
         " most `get_…(id)` and `summarize_…()`, over all nodes. A row is a dict whose columns are"
         " attributes as well. A filter is `(column, '=' or '!=', value)`; text is compared without"
-        " regard to case. What something waits for: [how to](../how-to/what-it-waits-for.md).",
+        " regard to case. What something waits for: [how to](../how-to/diagnose.md).",
         "",
         "A node that says nothing within 2 s is waited for no longer: the answer raises"
         " StateMissingError, which names it and has the rest in `found`; with"
