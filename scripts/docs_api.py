@@ -1,9 +1,4 @@
-"""Writes the page of the whole API from the docstrings of what programs use.
-
-What    api_page(): a heading for each public name with its signature, and its docstring as
-        Markdown. PARTS says what is on the page, and in what order.
-Never   says anything that no docstring says.
-"""
+"""Generates the API reference from the docstrings of the public names in PARTS."""
 
 from __future__ import annotations
 
@@ -19,12 +14,12 @@ _SIGNATURE_MAX = 88
 
 
 class Part(NamedTuple):
-    """A part of the page.
+    """A section of the page.
 
     Args:
-        title: its heading.
-        module: where its names are.
-        names: of functions and classes, a class with the methods that programs call.
+        title: the heading.
+        module: the module that exports the names.
+        names: the functions and classes, each class with its public methods.
     """
 
     title: str
@@ -37,17 +32,21 @@ def _plain(*names: str) -> dict[str, tuple[str, ...]]:
 
 
 PARTS = (
-    Part("Begin and end", "zray", _plain("init", "shutdown", "is_initialized", "embed")),
+    Part(
+        "Connecting and disconnecting",
+        "zray",
+        _plain("init", "shutdown", "is_initialized", "embed"),
+    ),
     Part("Tasks and actors", "zray", _plain("remote", "method", "Actor", "get_actor", "kill")),
     Part(
-        "What a function is made into",
+        "Remote functions",
         "zray.remote_function",
         {
             "RemoteFunction": ("remote", "options", "map", "bind"),
         },
     ),
     Part(
-        "What a class is made into",
+        "Actor classes and handles",
         "zray.actor",
         {
             "ActorClass": ("remote", "options", "bind"),
@@ -64,9 +63,13 @@ PARTS = (
             "ObjectRefGenerator": (),
         },
     ),
-    Part("What runs here", "zray", _plain("get_runtime_context", "fencing_token", "get_gpu_ids")),
     Part(
-        "What get_runtime_context() returns",
+        "The current task or actor",
+        "zray",
+        _plain("get_runtime_context", "fencing_token", "get_gpu_ids"),
+    ),
+    Part(
+        "The runtime context",
         "zray.context",
         {
             "RuntimeContext": (
@@ -164,25 +167,25 @@ PARTS = (
 
 
 def api_page(page: Callable[..., str]) -> str:
-    """Return the page; `page` puts a title and a note above it."""
+    """Return the page. `page` adds the title and the note about its source."""
     body = [
-        "Options of `remote` and `options()` are [a table of their own](options.md), and so are"
-        " [errors](errors.md) and the [state API](state.md). `...` stands for options that the"
-        " text names.",
+        "Separate pages describe the [options](options.md) of `remote` and `options()`,"
+        " the [errors](errors.md) and the [state API](state.md). In a signature, `...`"
+        " stands for keyword arguments that the text describes.",
         "",
     ]
     for part in PARTS:
         body += [f"## {part.title}", ""]
-        home = importlib.import_module(part.module)
+        module = importlib.import_module(part.module)
         prefix = "" if part.module in ("zray.remote_function", "zray.actor") else f"{part.module}."
         for name, methods in part.names.items():
-            value = getattr(home, name)
+            value = getattr(module, name)
             body += [f"### `{prefix}{name}{_signature(value)}`", "", *_text(value), ""]
             for method in methods:
-                found = inspect.getattr_static(value, method)
-                body += [f"- `.{method}{_signature(found)}`: {_in_short(found)}"]
+                member = inspect.getattr_static(value, method)
+                body += [f"- `.{method}{_signature(member)}`: {_in_short(member)}"]
             body += [""] if methods else []
-    return page("The whole API", "scripts/docs_api.py and the docstrings", *body)
+    return page("API", "scripts/docs_api.py and the docstrings", *body)
 
 
 def _callable_of(value: Any) -> Any:
@@ -193,7 +196,7 @@ def _callable_of(value: Any) -> Any:
 
 
 def _signature(value: Any) -> str:
-    """Return the arguments with their defaults, without types; "" where nobody calls it."""
+    """Return the signature without annotations, or "" if users do not call the value."""
     if isinstance(value, property | functools.cached_property):
         return ""
     value = _callable_of(value)
@@ -206,10 +209,10 @@ def _signature(value: Any) -> str:
     if parameters and parameters[0].name == "self":
         parameters = parameters[1:]
     if any(each.name.startswith("_") or each.name == "client" for each in parameters[:1]):
-        return ""  # Nobody but zray makes one.
+        return ""  # Only zray creates instances.
     plain = [each.replace(annotation=inspect.Parameter.empty) for each in parameters]
     text = str(inspect.Signature(plain))
-    if len(text) > _SIGNATURE_MAX:  # The rest is below.
+    if len(text) > _SIGNATURE_MAX:  # The docstring lists the keyword arguments.
         named = (inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.VAR_KEYWORD)
         kept = [each for each in plain if each.kind not in named]
         text = str(inspect.Signature(kept))[:-1] + (", ...)" if kept else "...)")
@@ -223,7 +226,7 @@ def _in_short(value: Any) -> str:
 
 
 def _code(text: str) -> str:
-    """Write what docstrings have in double backticks as Markdown does."""
+    """Convert double backticks to Markdown code spans."""
     return re.sub(r"``(.+?)``", r"`\1`", text).replace("<", "&lt;")
 
 
@@ -249,7 +252,7 @@ def _text(value: Any) -> Iterator[str]:
 
 
 def _entries(block: str) -> Iterator[str]:
-    """Yield an item for each entry of a section; what belongs to one is indented below it."""
+    """Yield a list item for each entry of a docstring section."""
     entry: list[str] = []
     for line in [*block.splitlines(), ""]:
         if entry and not line.startswith(" "):

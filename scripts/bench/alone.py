@@ -1,7 +1,7 @@
-"""An actor that is made to be counted.
+"""An actor for the start-up benchmark.
 
-What    Alone, in a file of its own: each worker imports the module of its actor's class.
-Never   imports what a worker does not need.
+It has a module of its own, because each worker imports the module of its actor's class and should
+import nothing else.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import zray
 
 @zray.remote(num_cpus=0)
 class Alone(zray.Actor):
-    """An actor that tells its process."""
+    """An actor that reports its process id."""
 
     def pid(self) -> int:
         return os.getpid()

@@ -1,9 +1,4 @@
-"""A node that the benchmark starts, connects drivers to and ends.
-
-What    Bench: the folder, the scale and the sizes of one run. StartedNode: `zray-node start` in
-        that folder, and what it says of itself.
-Never   touches a node that somebody else started.
-"""
+"""Starts and stops the node of a benchmark, and reads its statistics."""
 
 from __future__ import annotations
 
@@ -22,16 +17,16 @@ from zray import state
 
 COMMAND = str(Path(sys.executable).with_name("zray-node"))
 NUM_CPUS = 2
-"""Every node has two CPUs, so that a curve means the same on any machine with two cores or more."""
+"""A fixed CPU count makes results comparable on all machines with two cores or more."""
 
 
 @dataclass(frozen=True)
 class Bench:
-    """One run of one question.
+    """The settings of one run of one benchmark.
 
     Args:
-        folder: an empty folder, removed after the run; a node may live in its "node".
-        quick: small sizes and short times: shows that the program runs, not how fast.
+        folder: an empty directory that is removed after the run.
+        quick: use small sizes and short durations, only to check that the benchmark works.
     """
 
     folder: Path
@@ -42,7 +37,7 @@ class Bench:
         return [size for size in full if not self.quick or size <= quick]
 
     def seconds(self, full: float) -> float:
-        """Return how long to repeat something."""
+        """Return the duration of a timed loop."""
         return full / 5 if self.quick else full
 
     @property
@@ -55,25 +50,27 @@ class Bench:
 def started_node(
     bench: Bench, *, connect: bool = True, store_bytes: int | None = None
 ) -> Iterator[int]:
-    """Start a node, connect this process as a driver, yield the node's pid; end both after.
+    """Start a node and yield its pid.
 
     Args:
-        bench: says where.
-        connect: False leaves this process without a driver.
-        store_bytes: shared memory for objects; None: as much as a node takes by itself.
+        bench: provides the node's directory.
+        connect: whether this process connects as a driver.
+        store_bytes: the size of the object store; None for the default.
     """
     command = [COMMAND, "start", "--dir", bench.address, "--num-cpus", str(NUM_CPUS), "--json"]
     if store_bytes is not None:
         command += ["--object-store-memory", str(store_bytes)]
-    # Standard error is inherited: the node itself would hold a pipe open for ever.
-    told = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=WAIT_S, check=False)
-    if told.returncode != 0:
-        raise RuntimeError(f"zray-node start failed: {told.stdout}")
+    # Do not capture stderr: the node would keep the pipe open forever.
+    completed = subprocess.run(
+        command, stdout=subprocess.PIPE, text=True, timeout=WAIT_S, check=False
+    )
+    if completed.returncode != 0:
+        raise RuntimeError(f"zray-node start failed: {completed.stdout}")
     try:
         if connect:
             zray.init(address=bench.address, log_to_driver=False)
             wait_until(lambda: idle_workers() >= NUM_CPUS, "the first workers")
-        yield int(json.loads(told.stdout)["pid"])
+        yield int(json.loads(completed.stdout)["pid"])
     finally:
         zray.shutdown()
         complaint = stop_node(bench.folder)
@@ -82,22 +79,24 @@ def started_node(
 
 
 def stop_node(folder: Path) -> str:
-    """End the node of this folder, if it runs, with all its processes.
+    """Stop the node in this directory, if there is one.
 
-    Returns what `zray-node stop` complained of before force was used; "" as it should be.
+    Return the error message if the node had to be killed, and otherwise "".
     """
     if not (folder / "node").exists():
         return ""
     command = [COMMAND, "stop", "--dir", str(folder / "node"), "--json"]
-    told = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=WAIT_S, check=False)
-    if told.returncode == 0:
+    completed = subprocess.run(
+        command, stdout=subprocess.PIPE, text=True, timeout=WAIT_S, check=False
+    )
+    if completed.returncode == 0:
         return ""
     subprocess.run([*command, "--force"], stdout=subprocess.DEVNULL, timeout=WAIT_S, check=False)
-    return f"zray-node stop failed: {told.stdout}"
+    return f"zray-node stop failed: {completed.stdout}"
 
 
 def scheduler() -> dict[str, Any]:
-    """Return the counts of the node's scheduler."""
+    """Return the scheduler's counters."""
     counts: dict[str, Any] = state.ask("status")["scheduler"]
     return counts
 
@@ -109,25 +108,22 @@ def store() -> dict[str, int]:
 
 
 def queued_tasks() -> int:
-    """Return how many tasks wait at the node."""
     return int(scheduler()["queued_tasks"])
 
 
 def tasks_at_node() -> int:
-    """Return how many tasks wait at the node or at its workers, or run."""
+    """Return the number of tasks that are queued at the node or its workers, or running."""
     return sum(int(row["count"]) for row in state.ask("tasks"))
 
 
 def idle_workers() -> int:
-    """Return how many workers wait for work."""
     return int(scheduler()["workers"].get("idle", 0))
 
 
 def living_actors() -> int:
-    """Return how many actors there are, those included that start."""
+    """Return the number of actors, including those that are starting."""
     return sum(state.ask("status")["actor_counts"].values())
 
 
 def worker_pids() -> list[int]:
-    """Return the processes of all workers."""
     return [int(row["pid"]) for row in state.ask("workers") if row["pid"]]

@@ -1,10 +1,4 @@
-"""Broadcast: what does it take to bring one large object to eight nodes?
-
-What    A driver puts 256 MiB, and an actor on each of eight other nodes gets it at the same time:
-        seconds until the last has it, next to one transfer of the same size, and how often the
-        node that has put it has sent it.
-Never   looks at the value: what is measured is the way.
-"""
+"""Broadcast: the time to deliver one large object to eight nodes."""
 
 from __future__ import annotations
 
@@ -22,10 +16,10 @@ from zray.launch.admin_client import Observer
 from zray.testing import Cluster, TestNode
 
 TITLE = "Broadcast"
-ABOUT = """Who has a part of an object serves it, so that eight receivers form a pipeline and its
-origin sends it about once. With a core for each end the last receiver would have it hardly later
-than the first. Each transfer keeps two cores busy, its sender's and its receiver's; on fewer cores
-the ideal is what all of them together cost, from one transfer of the same run."""
+ABOUT = """A node that has part of an object already serves that part, so eight receivers form a
+pipeline and the origin sends the object about once. With enough cores, the last receiver would
+finish soon after the first. A transfer keeps two cores busy, so on a small machine the ideal is the
+total cost of eight transfers."""
 NODES = 8
 MIB = 1 << 20
 TURNS = 5
@@ -33,23 +27,24 @@ TURNS = 5
 
 @zray.remote(num_cpus=0)
 class Receiver(zray.Actor):
-    """Gets what it is told of."""
+    """An actor that fetches an object."""
 
     def get(self, box: list[Any]) -> float:
-        """Return the seconds since 1970 when the object was here."""
+        """Fetch the object, and return the time at which it arrived."""
         value = zray.get(box[0])
         assert value[0] == value[-1] == 1
         return time.time()
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     nbytes = (32 if bench.quick else 256) * MIB
     curve = Curve(
         "broadcast",
         f"{nbytes // MIB} MiB to {NODES} nodes",
-        note="Medians of turns. Copies: bytes that the origin has sent, over those of the object. "
-        "Ratio: to the ideal.",
+        note=(
+            "Medians of alternating runs. Copies: the bytes sent by the origin, divided by the"
+            " object's size. The ratio is to the ideal time."
+        ),
     )
     with Cluster() as cluster:
         origin = cluster.add_node(num_cpus=0, object_store_memory=3 * nbytes)
@@ -61,16 +56,16 @@ def measure(bench: Bench) -> list[Curve]:
         receivers = [
             Receiver.options(resources={f"r{number}": 1}).remote() for number in range(NODES)
         ]
-        # Every way has been used before: connections are made, code is there.
+        # Warm up: open the connections and load the code.
         _spread(receivers, nbytes // 8, origin)
-        for one in receivers:
-            _spread([one], MIB, origin)
-        found = {
+        for receiver in receivers:
+            _spread([receiver], MIB, origin)
+        results = {
             count: [_spread(receivers[-count:], nbytes, origin) for _ in range(TURNS)]
             for count in (1, NODES)
         }
-        one_s = measuring.median(seconds for seconds, _copies in found[1])
-        for count, samples in found.items():
+        one_s = measuring.median(seconds for seconds, _copies in results[1])
+        for count, samples in results.items():
             seconds = measuring.median(seconds for seconds, _copies in samples)
             ideal_s = one_s * max(1.0, 2 * count / (os.cpu_count() or 1) if count > 1 else 1.0)
             curve.add(
@@ -88,7 +83,7 @@ def measure(bench: Bench) -> list[Curve]:
 
 
 def _spread(receivers: list[Any], nbytes: int, origin: TestNode) -> tuple[float, float]:
-    """Return how long it takes, and how many copies the origin has sent."""
+    """Return the duration of a broadcast, and the number of copies that the origin sent."""
     ref = zray.put(np.ones(nbytes, np.uint8))
     before = _sent_bytes(origin)
     started = time.perf_counter()
@@ -96,7 +91,7 @@ def _spread(receivers: list[Any], nbytes: int, origin: TestNode) -> tuple[float,
     seconds = time.perf_counter() - started
     copies = (_sent_bytes(origin) - before) / nbytes
     del ref
-    measuring.wait_until(lambda: not _stored_bytes(origin), "room after a broadcast")
+    measuring.wait_until(lambda: not _stored_bytes(origin), "free space after a broadcast")
     return seconds, copies
 
 

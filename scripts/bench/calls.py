@@ -1,9 +1,4 @@
-"""Calls: what one costs, how many go through, and what happens when many callers come.
-
-What    Synchronous and asynchronous tasks and actor calls of one driver; then 1 to 16 drivers on
-        one node; then 1 to 64 callers of one actor: threads, tasks and processes.
-Never   measures payloads: see payload.py.
-"""
+"""Calls: latency and throughput, with one caller and with many."""
 
 from __future__ import annotations
 
@@ -23,22 +18,20 @@ from scripts.bench.limits import Echo, Pipeline
 from scripts.bench.measuring import Latency
 
 TITLE = "Calls"
-ABOUT = """A call of an actor is one message there and one back on a direct connection, so its
-limit is a bare ZeroMQ round trip over ipc. A task of a caller that works synchronously goes the
-same way, over a lease. Many drivers share two cores with their workers: what counts is that the
-total does not fall as they become more."""
+ABOUT = """An actor call is one message each way on a direct channel, so its baseline is a bare
+ZeroMQ round trip over ipc. A synchronous task takes the same path to a leased worker. With many
+drivers on two cores, the total rate should not fall."""
 
 
 @zray.remote(num_cpus=0)
 def call_for(actor: Any, gate: str, seconds: float) -> tuple[list[float], float]:
-    """Call the actor from a worker for some seconds, once the gate is open."""
+    """Call the actor in a loop for ``seconds``, starting when the gate file exists."""
     zray.get(actor.add.remote())
     measuring.wait_until(Path(gate).exists, "the signal to begin")
     return measuring.for_seconds(lambda: zray.get(actor.add.remote()), seconds)
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     with started_node(bench):
         single = _single(bench)
         drivers = _drivers(bench)
@@ -50,9 +43,11 @@ def _single(bench: Bench) -> Curve:
     counter: Any = Counter.remote()
     curve = Curve(
         "one-driver",
-        "One driver, one call",
-        note="Ratio: to the raw limit of the row; "
-        "times above 1 are slower, rates below 1 are fewer.",
+        "One driver",
+        note=(
+            "The ratio is to the row's baseline. For a latency, lower is better; for a rate,"
+            " higher is better."
+        ),
     )
     with Echo(bench.folder) as echoing, Pipeline(bench.folder, "tasks") as pipeline:
         raw = echoing.latency(seconds)
@@ -62,8 +57,8 @@ def _single(bench: Bench) -> Curve:
         raw_tasks = count / pipeline.run_s(count, limits.BATCH)
 
     def one_at_a_time(name: str, operation: Callable[[], Any]) -> None:
-        found = measuring.latency(operation, seconds)
-        curve.add(_latency_row(name, found, raw))
+        latency = measuring.latency(operation, seconds)
+        curve.add(_latency_row(name, latency, raw))
 
     def in_bursts(name: str, operation: Callable[[], Any], limit_name: str, limit: float) -> None:
         each_s = measuring.median_s(operation, budget_s=seconds)
@@ -74,7 +69,7 @@ def _single(bench: Bench) -> Curve:
                 "p50 µs": None,
                 "p99 µs": None,
                 "per s": rate,
-                "raw limit": f"{limit_name}, {limit:,.0f}/s",
+                "baseline": f"{limit_name}, {limit:,.0f}/s",
                 "ratio": rate / limit,
             }
         )
@@ -98,14 +93,14 @@ def _single(bench: Bench) -> Curve:
     return curve
 
 
-def _latency_row(name: str, found: Latency, raw: Latency) -> Row:
+def _latency_row(name: str, latency: Latency, raw: Latency) -> Row:
     return {
         "what": name,
-        "p50 µs": found.p50_us,
-        "p99 µs": found.p99_us,
-        "per s": found.per_s,
-        "raw limit": f"round trip, {raw.p50_us:.0f} µs",
-        "ratio": found.p50_us / raw.p50_us,
+        "p50 µs": latency.p50_us,
+        "p99 µs": latency.p99_us,
+        "per s": latency.per_s,
+        "baseline": f"round trip, {raw.p50_us:.0f} µs",
+        "ratio": latency.p50_us / raw.p50_us,
     }
 
 
@@ -119,13 +114,16 @@ def _drivers(bench: Bench) -> Curve:
         per_unit=("µs per call",),
         plotted=("µs per call", "raw µs per call"),
         unit="µs per call, all drivers together",
-        note="Each driver is a process of its own on the same node. µs per call is one "
-        "second over the calls of all drivers in it. The raw limit is as many pairs of "
-        "processes that send 100 B there and back, one at a time; the asynchronous kinds "
-        "beat it because a batch is one message.",
+        note=(
+            "Each driver is a process on the same node. The baseline is the same number of"
+            " process pairs that exchange 100 B synchronously. Asynchronous calls beat it"
+            " because a batch is one message."
+        ),
         reasons={
-            "task_sync, µs per call": "drivers beyond the number of CPUs take turns with the "
-            "workers, and each turn is a lease given back and another one asked for"
+            "task_sync, µs per call": (
+                "drivers beyond the number of CPUs share the workers, and each handover"
+                " returns one lease and requests another"
+            )
         },
     )
     _fill(
@@ -138,7 +136,7 @@ def _drivers(bench: Bench) -> Curve:
         lambda count: limits.clients_per_s(bench.folder, count, seconds, shared=False),
     )
     for row in curve.rows:
-        if row["work"] in ("actor_calls", "tasks"):  # A sample is a burst, and no call.
+        if row["work"] in ("actor_calls", "tasks"):  # A sample is a whole burst, not one call.
             row["p50 µs"] = row["p99 µs"] = None
     return curve
 
@@ -153,13 +151,13 @@ def _callers(bench: Bench) -> Curve:
         per_unit=("µs per call",),
         plotted=("µs per call", "raw µs per call"),
         unit="µs per call, all callers together",
-        note="Every caller waits for its answer before it calls again. The actor is one "
-        "thread, so its calls per second are the limit; p50 grows with the callers, the "
-        "cost of a call must not. The raw limit is one echo process with as many client "
-        "processes.",
+        note=(
+            "Every caller waits for a reply before it calls again. The actor has one thread,"
+            " so latency grows with the number of callers, but the cost of a call should not."
+            " The baseline is one echo process with the same number of clients."
+        ),
         reasons={
-            "tasks, µs per call": "64 callers are 64 workers, among which the kernel switches at "
-            "each call"
+            "tasks, µs per call": "64 callers are 64 workers, so every call causes a context switch"
         },
     )
     shared: Any = Counter.options(name=SHARED_ACTOR, namespace=NAMESPACE).remote()
@@ -184,74 +182,75 @@ def _fill(
     kinds: dict[str, Callable[[int], tuple[Latency, float]]],
     raw_per_s: Callable[[int], float],
 ) -> None:
-    """Measure each kind of caller in each number, next to as many bare processes.
+    """Measure each kind of caller at each concurrency, next to the baseline.
 
     Args:
-        curve: takes the rows; its group and size name the first two columns.
-        counts: how many call at once.
-        kinds: measures one kind in a number: latency over all, calls of the slowest over those
-            of the fastest.
-        raw_per_s: round trips a second of so many bare processes; asked once a number.
+        curve: receives the rows; its group and size name the first two columns.
+        counts: the numbers of concurrent callers.
+        kinds: for each kind, a function of the count that returns the latency and the fairness (the
+            slowest caller's calls divided by the fastest one's).
+        raw_per_s: returns the baseline's round trips per second for a count.
     """
     raw: dict[int, float] = {}
     for kind, work in kinds.items():
         for count in counts:
             if count not in raw:
                 raw[count] = raw_per_s(count)
-            found, fairness = work(count)
+            latency, fairness = work(count)
             curve.add(
                 {
                     curve.group: kind,
                     curve.size: count,
-                    "calls per s": found.per_s,
-                    "µs per call": 1e6 / found.per_s,
+                    "calls per s": latency.per_s,
+                    "µs per call": 1e6 / latency.per_s,
                     "raw µs per call": 1e6 / raw[count],
-                    "ratio": found.per_s / raw[count],
-                    "p50 µs": found.p50_us,
-                    "p99 µs": found.p99_us,
+                    "ratio": latency.per_s / raw[count],
+                    "p50 µs": latency.p50_us,
+                    "p99 µs": latency.p99_us,
                     "slowest / fastest": fairness,
                 }
             )
 
 
-def _joined(told: list[tuple[list[float], float]]) -> tuple[Latency, float]:
-    """Return the latency over all callers, and the calls of the slowest over the fastest one's."""
-    counts = [len(samples) for samples, _ in told]
-    samples = [sample for each, _ in told for sample in each]
-    rate = sum(len(each) / total_s for each, total_s in told)
-    found = measuring.summary(samples, 1.0)
-    return found._replace(per_s=rate), min(counts) / max(counts)
+def _joined(reports: list[tuple[list[float], float]]) -> tuple[Latency, float]:
+    """Return the latency over all callers, and the fairness between them."""
+    counts = [len(samples) for samples, _ in reports]
+    samples = [sample for each, _ in reports for sample in each]
+    rate = sum(len(each) / total_s for each, total_s in reports)
+    latency = measuring.summary(samples, 1.0)
+    return latency._replace(per_s=rate), min(counts) / max(counts)
 
 
 def _threads(actor: Any, seconds: float, count: int) -> tuple[Latency, float]:
-    told: list[tuple[list[float], float]] = []
+    reports: list[tuple[list[float], float]] = []
     barrier = threading.Barrier(count)
 
     def call() -> None:
         barrier.wait()
-        told.append(measuring.for_seconds(lambda: zray.get(actor.add.remote()), seconds))
+        reports.append(measuring.for_seconds(lambda: zray.get(actor.add.remote()), seconds))
 
     threads = [threading.Thread(target=call) for _ in range(count)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    if len(told) < count:
-        raise RuntimeError(f"{count - len(told)} of {count} calling threads failed")
-    return _joined(told)
+    if len(reports) < count:
+        raise RuntimeError(f"{count - len(reports)} of {count} calling threads failed")
+    return _joined(reports)
 
 
 def _tasks(actor: Any, seconds: float, folder: Path, count: int) -> tuple[Latency, float]:
     gate = folder / f"gate-{time.monotonic_ns()}"
     before = zray.get(actor.add.remote())
     refs = [call_for.remote(actor, str(gate), seconds) for _ in range(count)]
-    # Every caller's first call says that its worker is up; our own looks count as well.
-    looks = 0
+    # A caller's first call shows that its worker has started. Our own polls increment the counter
+    # too.
+    polls = 0
 
     def all_are_there() -> bool:
-        nonlocal looks
-        looks += 1
-        return bool(zray.get(actor.add.remote()) - before - looks >= count)
+        nonlocal polls
+        polls += 1
+        return bool(zray.get(actor.add.remote()) - before - polls >= count)
 
     measuring.wait_until(all_are_there, f"{count} calling tasks")
     gate.touch()

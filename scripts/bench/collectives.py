@@ -1,9 +1,4 @@
-"""collectives: allreduce() among actors of one node, from 8 kB to 64 MiB.
-
-What    Microseconds until a rank has the result, with 2 and with 4 ranks on two cores, and what
-        numpy takes in one process to add as much once.
-Never   counts the start of a group.
-"""
+"""Collectives: allreduce() among the actors of one node, from 8 kB to 64 MiB."""
 
 from __future__ import annotations
 
@@ -18,10 +13,10 @@ from scripts.bench import measuring
 from scripts.bench.bench_node import Bench, started_node
 from scripts.bench.curve import Curve
 
-TITLE = "collective operations"
-ABOUT = """Ranks of one node share memory: each writes its array there in pieces, and reads those of
-the others, or the parts that they have reduced. The limit is np.add of two such arrays in one
-process, which waits for nobody."""
+TITLE = "Collective operations"
+ABOUT = """The ranks of one node exchange arrays through shared memory. Each rank writes its array
+in pieces, and reads the other ranks' pieces or their reduced parts. The baseline is np.add of two
+such arrays in one process."""
 
 MIB = 1 << 20
 
@@ -34,7 +29,7 @@ class Rank:
         col.init_collective_group(size, rank)
 
     def allreduce_s(self, nbytes: int, count: int) -> float:
-        """Return the median of so many calls, which all ranks begin together."""
+        """Return the median duration of ``count`` calls, each of which starts at a barrier."""
         array = np.zeros(nbytes // 4, "f4")
         samples = []
         for _ in range(count + 1):
@@ -46,7 +41,6 @@ class Rank:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     curve = Curve(
         "allreduce",
         "allreduce() of an array of float32",

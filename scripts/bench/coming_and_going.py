@@ -1,9 +1,4 @@
-"""Coming and going: how much work is done while nodes are lost and others join.
-
-What    Chains of tasks, each of which takes the array that the one before has made, on nodes that
-        are killed and added meanwhile. What was on a lost node is made again.
-Never   kills the head, or the node of the driver.
-"""
+"""Churn: task throughput while nodes are killed and added."""
 
 from __future__ import annotations
 
@@ -21,24 +16,23 @@ from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve
 from zray.testing import Cluster
 
-TITLE = "Nodes that come and go"
-ABOUT = """Chains of ten tasks run on four nodes, two of which are killed and later replaced. A task
-sleeps for 50 ms and passes an array of 100 kB on, which lies in the memory of its node and is lost
-with it. Then the tasks that had made it run again, and each chain still ends with the right array.
-The ratio is to the rate before the first loss: the machine stays the same, however many nodes it
-is, and a task that waits for its array lends its CPU to others."""
+TITLE = "Node churn"
+ABOUT = """Chains of ten tasks run on four nodes, two of which are killed and later replaced. Each
+task sleeps for 50 ms and passes on an array of 100 kB, which is lost if its node dies. Lineage
+reconstruction then runs the producing tasks again. The ratio is to the rate before the first loss.
+All nodes share one machine."""
 TASK_S = 0.05
 NODES, CPUS = 4, 4
 LENGTH = 10
 SIZE = 12_500
 EVENTS = ((0.25, "kill"), (0.4, "kill"), (0.6, "add"), (0.75, "add"))
-"""When, as a part of the whole time."""
+"""The time of each event, as a fraction of the run."""
 SLICES = 20
 
 
 @zray.remote(max_retries=-1)
 def step(array: Any, name: str, path: str) -> Any:
-    """Take a while, note who has run, and pass the array on."""
+    """Sleep, log this execution, and pass the array on."""
     time.sleep(TASK_S)
     with open(path, "a", encoding="utf-8") as file:
         file.write(f"{name} {time.time()}\n")
@@ -46,13 +40,13 @@ def step(array: Any, name: str, path: str) -> Any:
 
 
 class _Nodes:
-    """Nodes that are killed and added by a thread while tasks run."""
+    """A thread that kills and adds nodes while tasks run."""
 
     def __init__(self, cluster: Cluster, seconds: float) -> None:
         self._cluster = cluster
         self._began, self._seconds = time.time(), seconds
         self.counts = [(0.0, NODES)]
-        """From when on, in seconds, there were so many."""
+        """The history of the node count, as (seconds, count)."""
         self.thread = threading.Thread(target=self._change)
         self.thread.start()
 
@@ -67,12 +61,12 @@ class _Nodes:
             self.counts.append((time.time() - self._began, self.counts[-1][1] + change))
 
     def at(self, seconds: float) -> int:
-        """Return how many there were."""
+        """Return the node count at that time."""
         return next(count for since, count in reversed(self.counts) if since <= seconds)
 
 
 def _run_chains(path: str, seconds: float) -> int:
-    """Keep all nodes busy for so long; returns how many chains have ended, each as it should."""
+    """Keep all nodes busy for ``seconds``, and return the number of verified chains."""
     number, ended = 0, 0
     chains: list[Any] = []
     until = time.time() + seconds
@@ -91,7 +85,6 @@ def _run_chains(path: str, seconds: float) -> int:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     rate = Curve(
         "rate",
         "Tasks while nodes are killed and added",
@@ -99,7 +92,7 @@ def measure(bench: Bench) -> list[Curve]:
         plotted=("new per s", "again per s"),
         unit="tasks per s",
         is_log=False,
-        note="Again: what had been made on a lost node.",
+        note="Again: tasks that were re-executed because their result was on a lost node.",
     )
     seconds, path = bench.seconds(20.0), bench.folder / "ran"
     with Cluster() as cluster:
@@ -122,13 +115,13 @@ def measure(bench: Bench) -> list[Curve]:
             {name: count * SLICES / seconds for name, count in rates.items()},
             {"ratio": new[at] / before},
         )
-    whole = Curve("whole", "All of it", note="Each chain has ended with the right array.")
+    whole = Curve("whole", "Totals", note="Every chain ended with the correct array.")
     whole.add({"chains": ended, "tasks": ended * LENGTH, "run again": sum(again.values())})
     return [rate, whole]
 
 
 def _counted(path: Path, began: float, slice_s: float) -> tuple[Counter[int], Counter[int]]:
-    """Return by slice how many tasks have run for the first time, and how many once more."""
+    """Return the first executions and the re-executions in each time slice."""
     seen: set[str] = set()
     new: Counter[int] = Counter()
     again: Counter[int] = Counter()

@@ -1,9 +1,4 @@
-"""What a question answers with: a table over a growing size, and how its cost grew.
-
-What    Answer, its Curves and their rows, and the verdict: what one unit of work costs at the
-        largest size, next to what it costs at a tenth of it.
-Never   measures.
-"""
+"""Benchmark results: tables over a growing size, and the growth of the unit cost."""
 
 from __future__ import annotations
 
@@ -15,24 +10,24 @@ Cell = float | int | str | None
 Row = dict[str, Cell]
 
 GROWTH_MAX = 1.5
-"""A unit of work may cost this much more at ten times the size."""
+"""A curve is flat if the unit cost grows by at most this factor at ten times the size."""
 NOISE_BYTES = 64
-"""Less memory for a unit is none: a process asks the kernel for much at a time."""
+"""Smaller amounts of memory per unit are noise, because a process allocates in large blocks."""
 
 
 @dataclass(frozen=True, slots=True)
 class Growth:
-    """How the cost of one unit of work changed over the sizes."""
+    """The change in the cost of one unit of work between two sizes."""
 
     column: str
     group: str
     usual: float
-    """The size that is closest to a tenth of the largest, and no more."""
+    """The largest size that is at most a tenth of ``largest``."""
     largest: float
     factor: float
-    """Cost of a unit at the largest size over that at the usual one."""
+    """The unit cost at ``largest``, divided by the unit cost at ``usual``."""
     reason: str = ""
-    """Why a unit must cost more there, where it is known."""
+    """The known cause of the growth, if any."""
 
     @property
     def is_flat(self) -> bool:
@@ -48,19 +43,19 @@ class Growth:
 
 @dataclass(slots=True)
 class Curve:
-    """One table.
+    """One table of results.
 
     Args:
-        name: unique within its question.
-        title: what was measured, as a heading.
-        size: the column that grows; "" in a table without one.
-        group: the column whose values are different lines over the same sizes; "" for one line.
-        per_unit: columns that give what one unit of work costs: flat where cost grows as the work.
-        plotted: columns drawn over the size; those that begin with "raw" are dashed.
-        unit: label of the plot's y axis.
-        is_log: sizes are drawn by their magnitude.
-        note: how to read it, one or two sentences.
-        reasons: why a unit must cost more at larger sizes, by column, or by "group, column".
+        name: unique within its benchmark.
+        title: the table's heading.
+        size: the column that grows, or "" if there is none.
+        group: the column that distinguishes several lines over the same sizes, or "".
+        per_unit: the columns that hold a unit cost, whose growth is checked.
+        plotted: the columns to plot; those that begin with "raw" are dashed.
+        unit: the label of the y axis.
+        is_log: whether the x axis is logarithmic.
+        note: one or two sentences on how to read the table.
+        reasons: known causes of growth, by column or by "group, column".
     """
 
     name: str
@@ -76,24 +71,24 @@ class Curve:
     rows: list[Row] = field(default_factory=list)
 
     def add(self, *parts: Mapping[str, Cell]) -> None:
-        """Append a row, given in one or more parts: column to cell."""
+        """Append a row that is given as one or more mappings from column to cell."""
         self.rows.append({name: cell for part in parts for name, cell in part.items()})
 
     @property
     def columns(self) -> list[str]:
-        """Return the names of all columns, in the order in which rows brought them."""
+        """Return the names of all columns, in order of first appearance."""
         return list(dict.fromkeys(name for row in self.rows for name in row))
 
     def lines(self) -> Iterator[tuple[str, list[Row]]]:
-        """Yield (group, rows ordered by size); one line named "" where there is no group."""
+        """Yield (group, rows sorted by size). A table without groups has one line, named ""."""
         names = dict.fromkeys(str(row[self.group]) if self.group else "" for row in self.rows)
         for name in names:
             rows = [row for row in self.rows if not self.group or str(row[self.group]) == name]
             yield name, sorted(rows, key=lambda row: number(row[self.size]) if self.size else 0.0)
 
     def growth(self) -> list[Growth]:
-        """Return how each per-unit column grew, where there are two sizes to compare."""
-        found = []
+        """Return the growth of each per-unit column that has at least two sizes."""
+        growths = []
         for column in self.per_unit:
             for group, rows in self.lines():
                 costs = [
@@ -104,41 +99,41 @@ class Curve:
                 if len(costs) < 2:
                     continue
                 largest, last = costs[-1]
-                # Where no size is as small as a tenth, the smallest has to do.
+                # If no size is as small as a tenth, use the smallest.
                 smaller = [cost for cost in costs if cost[0] <= largest / 10] or costs[:1]
                 usual, before = smaller[-1]
                 if "B" in column.split():
                     before, last = max(before, NOISE_BYTES), max(last, NOISE_BYTES)
                 factor = last / before if before > 0 else float("inf") if last > 0 else 1.0
                 reason = self.reasons.get(f"{group}, {column}", self.reasons.get(column, ""))
-                found.append(Growth(column, group, usual, largest, factor, reason))
-        return found
+                growths.append(Growth(column, group, usual, largest, factor, reason))
+        return growths
 
     def to_json(self) -> dict[str, Any]:
-        """Return plain types, with the verdicts."""
+        """Return the table and its growth as JSON types."""
         growth = [asdict(each) | {"is_flat": each.is_flat} for each in self.growth()]
         return asdict(self) | {"growth": growth}
 
     @classmethod
     def from_json(cls, plain: dict[str, Any]) -> Self:
-        """Return the curve that to_json() made plain."""
-        given = {name: value for name, value in plain.items() if name != "growth"}
-        given["per_unit"], given["plotted"] = tuple(given["per_unit"]), tuple(given["plotted"])
-        return cls(**given)
+        """Invert to_json()."""
+        fields = {name: value for name, value in plain.items() if name != "growth"}
+        fields["per_unit"], fields["plotted"] = tuple(fields["per_unit"]), tuple(fields["plotted"])
+        return cls(**fields)
 
 
 @dataclass
-class Answer:
-    """What came of one question.
+class Result:
+    """The result of one benchmark.
 
     Args:
-        name: of the question.
+        name: the benchmark's module.
         title: its heading.
-        about: what is measured, and what the limit is.
-        curves: what was found.
-        seconds: how long it took.
-        failure: why there are no curves; "" where there are.
-        missed: what costs so much more than its budget that the run has failed.
+        about: what is measured, and against which baseline.
+        curves: the measurements.
+        seconds: the duration of the run.
+        failure: the reason why there are no curves, or "".
+        missed: the rows that exceed their alarm threshold and fail the run, or "".
     """
 
     name: str
@@ -151,14 +146,14 @@ class Answer:
 
 
 def number(cell: Cell) -> float:
-    """Return a cell as a number; raises TypeError where it is text or empty."""
+    """Return a cell as a number. Raise TypeError if it is text or empty."""
     if isinstance(cell, int | float):
         return float(cell)
-    raise TypeError(f"{cell!r} is no number")
+    raise TypeError(f"{cell!r} is not a number")
 
 
 def shown(cell: Cell) -> str:
-    """Return a cell as people read it: three digits, thousands apart."""
+    """Format a cell with three significant digits and thousands separators."""
     if cell is None:
         return "–"
     if isinstance(cell, str):

@@ -1,9 +1,4 @@
-"""The page: what it costs a node that works at its full rate, with a viewer and without.
-
-What    Short tasks without a pause, in turns with one viewer of `zray-node dashboard` and with
-        none: tasks a second, the CPU time of the node, the memory of the page's process.
-Never   opens a browser: a viewer reads what a browser would.
-"""
+"""Dashboard: its cost to a fully loaded node, with and without a viewer."""
 
 from __future__ import annotations
 
@@ -22,10 +17,10 @@ from scripts.bench import measuring
 from scripts.bench.bench_node import COMMAND, Bench, started_node
 from scripts.bench.curve import Curve
 
-TITLE = "The page"
-ABOUT = """People look while their programs run. The page asks the node once a second, however many
-look, and nothing while nobody does. What that takes from the program is measured in turns, since a
-machine drifts more than that."""
+TITLE = "The dashboard"
+ABOUT = """The dashboard polls the node once a second if it has any viewers, and not at all
+otherwise. Runs with and without a viewer alternate, because the machine's speed drifts by more than
+the effect."""
 
 TOGETHER = 2000
 TURNS = 3
@@ -33,12 +28,12 @@ TURNS = 3
 
 @zray.remote
 def work() -> None:
-    """Do nothing: the node has most to do."""
+    """Do nothing, which maximizes the load on the node."""
 
 
 @contextmanager
 def page(bench: Bench) -> Iterator[tuple[psutil.Process, str]]:
-    """Serve the page; yields its process and address."""
+    """Start the dashboard, and yield its process and URL."""
     command = [COMMAND, "dashboard", "--dir", bench.address, "--port", "0"]
     served = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     assert served.stdout is not None
@@ -52,7 +47,7 @@ def page(bench: Bench) -> Iterator[tuple[psutil.Process, str]]:
 
 @contextmanager
 def viewer(address: str) -> Iterator[None]:
-    """Read the page's messages, as its script does."""
+    """Read the dashboard's updates as a browser would."""
     parts = urlsplit(address)
     connection = http.client.HTTPConnection(str(parts.hostname), parts.port or 0)
     connection.request("GET", "/live", headers={"authorization": f"Bearer {parts.fragment}"})
@@ -68,13 +63,13 @@ def viewer(address: str) -> Iterator[None]:
     try:
         yield
     finally:
-        stopped.set()  # It ends with the next line, a second later.
+        stopped.set()  # The thread ends at the next update, within a second.
         reading.join()
         connection.close()
 
 
 def full_rate(seconds: float, node: psutil.Process) -> tuple[float, float]:
-    """Return tasks a second, and which share of a CPU the node had."""
+    """Return the tasks per second, and the node's share of a CPU."""
     before, began, count = _cpu_s(node), time.perf_counter(), 0
     while time.perf_counter() - began < seconds:
         zray.get([work.remote() for _ in range(TOGETHER)], timeout=measuring.WAIT_S)
@@ -89,11 +84,10 @@ def _cpu_s(process: psutil.Process) -> float:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     curve = Curve(
         "viewer",
         "Tasks at full rate, with and without a viewer",
-        note="The node's CPU with a viewer, less that without one, is what looking costs it.",
+        note="The difference in the node's CPU use is the cost of a viewer.",
     )
     seconds = bench.seconds(3.0)
     rates: dict[bool, list[float]] = {False: [], True: []}
@@ -115,15 +109,13 @@ def measure(bench: Bench) -> list[Curve]:
         time.sleep(seconds)
         idle = [_cpu_s(node) - before[0], _cpu_s(served) - before[1]]
     plain = measuring.median(rates[False])
-    for is_seen, name in ((False, "nobody looks"), (True, "one viewer")):
+    for is_seen, name in ((False, "no viewer"), (True, "one viewer")):
         rate = measuring.median(rates[is_seen])
         share = measuring.median(shares[is_seen])
         curve.add(
             {"what": name, "tasks/s": rate, "ratio": rate / plain, "node's CPU %": share * 100}
         )
-    quiet = Curve(
-        "page", "The page's process", note="CPU time while nobody looks and nothing runs."
-    )
+    quiet = Curve("page", "The dashboard's process", note="CPU use with no viewer and no tasks.")
     quiet.add(
         {"memory MB": memory / 1e6},
         {"node's CPU %": idle[0] / seconds * 100, "page's CPU %": idle[1] / seconds * 100},

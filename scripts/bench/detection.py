@@ -1,9 +1,4 @@
-"""Detection: how long until the loss of a node is known to who waits for it?
-
-What    A call of an actor on another node is under way when that node is killed, or stopped: until
-        the call has its error, and until the node is in no list any more.
-Never   measures what comes after: recovery.py does, for workers.
-"""
+"""Failure detection: the time until a caller learns that a node is lost."""
 
 from __future__ import annotations
 
@@ -20,15 +15,15 @@ from zray import errors
 from zray.testing import Cluster, TestNode
 
 TITLE = "Loss of a node"
-ABOUT = """A process that is killed leaves connections that end, and the others hear of it at once.
-One that is stopped says nothing; the GCS declares it dead at the end of its lease, two seconds
-after its last beat."""
+ABOUT = """If a node is killed, its connections close and its peers notice at once. A stopped node
+is only silent, so the GCS declares it dead when its lease expires, two seconds after its last
+heartbeat."""
 WAYS = {"killed (SIGKILL)": signal.SIGKILL, "stopped (SIGSTOP)": signal.SIGSTOP}
 
 
 @zray.remote(num_cpus=0)
 class Sleeper(zray.Actor):
-    """Holds a call for as long as its node lives."""
+    """An actor with a call that does not return."""
 
     def pid(self) -> int:
         return os.getpid()
@@ -38,51 +33,53 @@ class Sleeper(zray.Actor):
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     curve = Curve(
         "lost",
-        "A node that is lost while it is called",
-        note="From the signal to the error of the call, and until zray.nodes() is without it.",
+        "A node that is lost during a call",
+        note=(
+            "The time from the signal to the call's error, and until zray.nodes() lists the"
+            " node as dead."
+        ),
     )
     with Cluster() as cluster:
         cluster.add_node(num_cpus=1)
         zray.init(address=cluster.address, log_to_driver=False)
         for name, signum in WAYS.items():
             times = 2 if bench.quick else 10 if signum == signal.SIGKILL else 4
-            found = [_lost_s(cluster, signum, f"{signum}-{turn}") for turn in range(times)]
-            told = [each[0] * 1e3 for each in found]
+            delays = [_lost_s(cluster, signum, f"{signum}-{turn}") for turn in range(times)]
+            error_ms = [each[0] * 1e3 for each in delays]
             curve.add(
                 {
                     "what": name,
-                    "median ms": measuring.median(told),
-                    "longest ms": max(told),
-                    "out of the list, longest ms": max(each[1] for each in found) * 1e3,
+                    "median ms": measuring.median(error_ms),
+                    "longest ms": max(error_ms),
+                    "listed as dead, longest ms": max(each[1] for each in delays) * 1e3,
                 }
             )
     return [curve]
 
 
 def _lost_s(cluster: Cluster, signum: int, name: str) -> tuple[float, float]:
-    """Return the seconds until the caller and the list know."""
+    """Return the seconds until the call fails, and until the node is listed as dead."""
     node = cluster.add_node(num_cpus=1, resources={name: 1})
     actor: Any = Sleeper.options(resources={name: 1}).remote()
     zray.get(actor.pid.remote())
     call = actor.hold.remote()
     measuring.wait_until(lambda: _is_listed(node), "the node in the list")
-    time.sleep(0.3)  # Beats and load rows are on their way as in any other second.
+    time.sleep(0.3)  # Let heartbeats and load reports reach their steady state.
     os.kill(node.pid, signum)
     started = time.perf_counter()
     try:
         zray.get(call, timeout=measuring.WAIT_S)
     except (errors.ActorDiedError, errors.NodeDiedError):
-        told_s = time.perf_counter() - started
+        error_s = time.perf_counter() - started
     else:
-        raise RuntimeError("the call has returned, though its node is lost")
+        raise RuntimeError("the call returned although its node is lost")
     measuring.wait_until(lambda: not _is_listed(node), "a list without the node")
     listed_s = time.perf_counter() - started
     if signum == signal.SIGSTOP:
         cluster.remove_node(node, graceful=False)
-    return told_s, listed_s
+    return error_s, listed_s
 
 
 def _is_listed(node: TestNode) -> bool:

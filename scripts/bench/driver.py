@@ -1,9 +1,4 @@
-"""One driver process among several: connects, waits for the signal, works, tells what it did.
-
-What    `Drivers` starts k of them against a node and lets them begin together; the program itself
-        repeats one kind of work for some seconds.
-Never   starts a node.
-"""
+"""Driver processes that repeat one kind of work concurrently against a running node."""
 
 from __future__ import annotations
 
@@ -18,7 +13,7 @@ from scripts.bench import measuring
 from scripts.bench.measuring import Latency
 
 SAMPLES_MAX = 2000
-"""A driver tells at most so many of its samples: percentiles do not need more."""
+"""A driver reports at most this many samples, which is enough for percentiles."""
 BURST = 1000
 """Calls in flight at once in the asynchronous kinds."""
 SHARED_ACTOR = "bench-shared"
@@ -32,7 +27,7 @@ def echo(item: int) -> int:
 
 @zray.remote(num_cpus=0)
 class Counter(zray.Actor):
-    """An actor that does as little as one can."""
+    """An actor that does almost nothing."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -43,29 +38,29 @@ class Counter(zray.Actor):
 
 
 def task_sync() -> Callable[[], int]:
-    """One task at a time."""
+    """Submit one task at a time."""
     return lambda: len(repr(zray.get(echo.remote(1))))
 
 
 def tasks() -> Callable[[], int]:
-    """Tasks in bursts."""
+    """Submit tasks in bursts."""
     return lambda: len(zray.get([echo.remote(item) for item in range(BURST)]))
 
 
 def actor_sync() -> Callable[[], int]:
-    """One call at a time of an actor of its own."""
+    """Call a private actor, one call at a time."""
     own: Any = Counter.remote()
     return lambda: bool(zray.get(own.add.remote()))
 
 
 def actor_calls() -> Callable[[], int]:
-    """Calls in bursts of an actor of its own."""
+    """Call a private actor in bursts."""
     own: Any = Counter.remote()
     return lambda: len(zray.get([own.add.remote() for _ in range(BURST)]))
 
 
 def shared_actor() -> Callable[[], int]:
-    """One call at a time of the actor that all drivers call."""
+    """Call the actor that all drivers share, one call at a time."""
     shared: Any = zray.get_actor(SHARED_ACTOR, namespace=NAMESPACE)
     return lambda: bool(zray.get(shared.add.remote()))
 
@@ -81,13 +76,13 @@ def calls_of(kind: str) -> int:
 
 
 class Drivers:
-    """k driver processes that work at the same time. A context manager.
+    """A context manager for several driver processes that work at the same time.
 
     Args:
         address: the node's directory.
         kind: a key of KINDS.
-        count: how many drivers.
-        seconds: how long each works.
+        count: the number of drivers.
+        seconds: how long each driver works.
     """
 
     def __init__(self, address: str, kind: str, count: int, seconds: float) -> None:
@@ -108,18 +103,18 @@ class Drivers:
             process.communicate()
 
     def work(self) -> tuple[Latency, float]:
-        """Let all begin; returns latency over all drivers, and least over most calls of one."""
+        """Start the work. Return the latency over all drivers, and the fairness between them."""
         for process in self.processes:
-            self._line(process)  # Says that it is connected and warm.
+            self._line(process)  # The driver is connected and warm.
         for process in self.processes:
             assert process.stdin is not None
             process.stdin.write("go\n")
             process.stdin.flush()
-        told = [json.loads(self._line(process)) for process in self.processes]
-        samples = [sample for each in told for sample in each["samples"]]
-        rate = sum(each["calls"] / each["seconds"] for each in told)
+        report = [json.loads(self._line(process)) for process in self.processes]
+        samples = [sample for each in report for sample in each["samples"]]
+        rate = sum(each["calls"] / each["seconds"] for each in report)
         p50, p99, _ = measuring.summary(samples, 1.0)
-        counts = [each["calls"] for each in told]
+        counts = [each["calls"] for each in report]
         return Latency(p50, p99, rate), min(counts) / max(counts)
 
     def _line(self, process: subprocess.Popen[str]) -> str:
@@ -131,7 +126,7 @@ class Drivers:
 
 
 def main(address: str, kind: str, seconds: float) -> None:
-    """Be one driver."""
+    """Run one driver."""
     zray.init(address=address, namespace=None, log_to_driver=False)
     operation = KINDS[kind]()
     for _ in range(3):
@@ -140,17 +135,17 @@ def main(address: str, kind: str, seconds: float) -> None:
     sys.stdin.readline()
     samples, total_s = measuring.for_seconds(operation, seconds)
     step = -(-len(samples) // SAMPLES_MAX)
-    told = {
+    report = {
         "calls": len(samples) * calls_of(kind),
         "seconds": total_s,
         "samples": samples[::step],
     }
-    print(json.dumps(told), flush=True)
+    print(json.dumps(report), flush=True)
     zray.shutdown()
 
 
 if __name__ == "__main__":
-    # By its real name: what is defined in __main__ would travel by value.
+    # Import this module by name, because definitions in __main__ would be pickled by value.
     from scripts.bench import driver
 
     driver.main(sys.argv[1], sys.argv[2], float(sys.argv[3]))

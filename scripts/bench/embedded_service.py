@@ -1,10 +1,8 @@
-"""A ROUTER service for measurements, with zray in its loop or without.
+"""A ROUTER echo service for the embedding benchmark, with or without zray in its loop.
 
-What    ``python -m scripts.bench.embedded_service ENDPOINT [DIRECTORY]`` answers each message with
-        itself, and watches one more descriptor: zray's, or one that is never readable. It answers
-        "cpu" with the CPU seconds of its thread. Between one "turns" and the next it notes
-        those of each process(), and answers with them.
-Never   does anything for zray but to call process().
+Run it as ``python -m scripts.bench.embedded_service ENDPOINT [DIRECTORY]``. It polls one extra
+descriptor: zray's, or one that is never readable. The request "cpu" returns its thread's CPU
+seconds. The request "turns" toggles the timing of process() and returns the samples.
 """
 
 from __future__ import annotations
@@ -20,11 +18,11 @@ import zray
 from zray.embedding.embedded import Embedded
 
 _AT_A_TIME = 100
-"""Own messages between two looks at the other sockets."""
+"""The most messages handled between two polls."""
 
 
 class Echo:
-    """What the cluster may call."""
+    """The object that the service offers to the cluster."""
 
     def back(self, value: int) -> int:
         return value
@@ -49,27 +47,27 @@ def main(endpoint: str, directory: str | None = None) -> None:
             if source is router:
                 _answer(router, turns)
             elif embedded is not None:
-                if turns.are_noted:  # To ask for a thread's CPU time takes as long as to receive.
+                if turns.are_noted:  # Reading the thread's CPU time costs as much as a receive.
                     turns.note(embedded)
                 else:
                     embedded.process()
 
 
 class Turns:
-    """The CPU seconds of each process(), while somebody wants to know."""
+    """Records the CPU time of each process() call, if enabled."""
 
     def __init__(self) -> None:
         self.are_noted = False
         self._seconds: list[float] = []
 
     def note(self, embedded: Embedded) -> None:
-        """Call process() and note what it takes."""
+        """Call process() and record its CPU time."""
         began = time.thread_time()
         embedded.process()
         self._seconds.append(time.thread_time() - began)
 
     def asked(self) -> list[float]:
-        """Begin to note, or end it; returns what was noted."""
+        """Toggle recording, and return the samples so far."""
         self.are_noted = not self.are_noted
         seconds, self._seconds = self._seconds, []
         return seconds

@@ -1,9 +1,6 @@
-"""Embedding: what does a ZeroMQ service pay for zray in its loop?
+"""Embedding: the cost to a ZeroMQ service of having zray in its poll loop.
 
-What    The service's own messages with zray idle beside them; how long one process() takes while
-        thousands of calls arrive, and what a client of the service notices of that; a call of what
-        the service serves.
-Never   measures wall time where CPU time answers: other processes share the machine.
+It measures CPU time if possible, because other processes share the machine.
 """
 
 from __future__ import annotations
@@ -24,13 +21,13 @@ from scripts.bench.curve import Curve
 from scripts.bench.embedded_service import Echo
 
 TITLE = "A service with zray in its loop"
-ABOUT = """A ROUTER service that answers each message with itself. The limit is the same service
-without zray, in a process of its own, taken in turns with it."""
+ABOUT = """The service is a ROUTER that echoes every message. The baseline is the same service
+without zray, in a separate process. The two are measured alternately."""
 TURNS = 9
 PAIRS = 3
-"""Two processes that run the same program differ by several percent, each time by others."""
+"""Two processes of the same program differ by several percent, so several pairs are averaged."""
 CALL_TURNS = 45
-"""Of synchronous calls: a neighbour's busy moment is to fall on all ways."""
+"""Many short alternating rounds spread the machine's noise over all variants."""
 MESSAGES = 700
 CALLS = 40_000
 PING = """
@@ -47,12 +44,7 @@ with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
 
 
 class Client:
-    """One of the service's own.
-
-    Args:
-        context: of this process.
-        endpoint: of the service.
-    """
+    """A client of the service."""
 
     def __init__(self, context: zmq.Context[Any], endpoint: str) -> None:
         self.endpoint = endpoint
@@ -66,7 +58,7 @@ class Client:
         return self._socket.recv()
 
     def cpu_us(self) -> float:
-        """Return what one message costs the service."""
+        """Return the service's CPU time for one message, in microseconds."""
         before = json.loads(self.ask(b"cpu"))
         for _ in range(MESSAGES):
             self.ask()
@@ -75,11 +67,11 @@ class Client:
 
 @contextmanager
 def services(bench: Bench) -> Iterator[tuple[Client, Client]]:
-    """Start the service without zray, and with it; yields a client of each."""
+    """Start the service without and with zray, and yield a client of each."""
     endpoints = [f"ipc://{bench.folder}/{name}" for name in ("plain", "zray")]
     command = [sys.executable, "-m", "scripts.bench.embedded_service"]
-    given = ([endpoints[0]], [endpoints[1], bench.address])
-    processes = [subprocess.Popen(command + arguments) for arguments in given]
+    argument_lists = ([endpoints[0]], [endpoints[1], bench.address])
+    processes = [subprocess.Popen(command + arguments) for arguments in argument_lists]
     try:
         with zmq.Context() as context:
             plain, ours = (Client(context, endpoint) for endpoint in endpoints)
@@ -94,7 +86,7 @@ def services(bench: Bench) -> Iterator[tuple[Client, Client]]:
 
 
 def _own_messages(bench: Bench) -> Curve:
-    curve = Curve("own", "CPU time of a message of the service's own, zray idle")
+    curve = Curve("own", "CPU time per service message while zray is idle")
     turns: list[tuple[float, float]] = []
     for _ in range(PAIRS):
         with services(bench) as (plain, ours):
@@ -127,31 +119,31 @@ def _turns(ours: Client, echo: Any, calls: int) -> Curve:
 
 
 def _pings(ours: Client, echo: Any, seconds: float) -> Curve:
-    curve = Curve("pings", "What a client of the service notices")
+    curve = Curve("pings", "Latency seen by a client of the service")
     command = [sys.executable, "-c", PING, ours.endpoint, str(seconds)]
     quiet_us = None
-    for beside in ("nothing", "calls"):
+    for beside in ("none", "calls"):
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as client:
             while beside == "calls" and client.poll() is None:
                 zray.get([echo.back.remote(n) for n in range(2000)])
             p50_us, p99_us, _per_s = json.loads(client.communicate()[0])
         quiet_us = quiet_us or p50_us
         more_us = p50_us - quiet_us
-        curve.add({"beside": beside, "p50 µs": p50_us, "p99 µs": p99_us, "more µs": more_us})
+        curve.add({"load": beside, "p50 µs": p50_us, "p99 µs": p99_us, "extra µs": more_us})
     return curve
 
 
 def _calls(plain: Client, echo: Any, seconds: float) -> Curve:
     curve = Curve("served", "A synchronous call of an object, p50")
     worker: Any = zray.remote(num_cpus=0)(Echo).remote()
-    ways = {
+    variants = {
         "raw": plain.ask,
-        "that the service serves": lambda: zray.get(echo.back.remote(1)),
+        "served by the service": lambda: zray.get(echo.back.remote(1)),
         "in a worker": lambda: zray.get(worker.back.remote(1)),
     }
-    took: dict[str, list[float]] = {name: [] for name in ways}
+    took: dict[str, list[float]] = {name: [] for name in variants}
     for _ in range(CALL_TURNS):
-        for name, call in ways.items():
+        for name, call in variants.items():
             took[name].append(measuring.latency(call, seconds / CALL_TURNS).p50_us)
     for name, samples in took.items():
         ratios = [each / limit for each, limit in zip(samples, took["raw"], strict=True)]
@@ -166,7 +158,6 @@ def _calls(plain: Client, echo: Any, seconds: float) -> Curve:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     with started_node(bench, connect=False):
         own = _own_messages(bench)
         return [own, *_served(bench)]

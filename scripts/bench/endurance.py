@@ -1,8 +1,6 @@
-"""Endurance: does memory stay flat while millions of tasks run through?
+"""Endurance: memory use while millions of tasks run.
 
-What    The memory that driver, node, workers and GCS have for themselves (RssAnon) at twenty
-        points of a long run of bursts, and how much of it a million tasks add.
-Never   counts what the page cache and the object store hold.
+It samples RssAnon, which excludes the page cache and the object store.
 """
 
 from __future__ import annotations
@@ -22,19 +20,18 @@ from scripts.bench.driver import echo
 from zray.testing import Cluster
 
 TITLE = "Memory while millions of tasks run"
-ABOUT = """One driver submits bursts of tasks to a node with a GCS, gets their values and drops the
-refs, over and over. What is kept of each task (lineage, events) goes to disk and rings of a fixed
-size, so the memory of every process is to stay where it was after the first of them."""
+ABOUT = """One driver repeatedly submits a burst of tasks to a node with a GCS, gets the values and
+drops the references. Lineage and events go to disk or to ring buffers, so the memory of every
+process should stay constant."""
 TIME_LIMIT_S = 1800.0
 BURST = 10_000
 POINTS = 20
 WARM_SHARE = 0.25
-"""Of the run, before slopes are taken: rings fill, allocators and caches find their sizes."""
+"""The part of the run that the slope excludes, while ring buffers and caches fill."""
 PROCESSES = ("driver", "node", "workers", "GCS")
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     total = 300_000 if bench.quick else 10_000_000
     columns = tuple(f"{name} MB" for name in PROCESSES)
     memory = Curve(
@@ -45,8 +42,10 @@ def measure(bench: Bench) -> list[Curve]:
         plotted=columns,
         unit="MB of RssAnon",
         is_log=False,
-        note="RssAnon. Workers: of all of them together. Growth compares the memory at the end "
-        "with the least there was.",
+        note=(
+            "RssAnon, with all workers added together. Growth compares the final value with an"
+            " early one."
+        ),
     )
     with Cluster() as cluster:
         node = cluster.add_node(num_cpus=NUM_CPUS)
@@ -57,13 +56,13 @@ def measure(bench: Bench) -> list[Curve]:
 
 
 def _course(node: int, total: int) -> Iterator[Row]:
-    """Run the tasks; yields a row of memory at each point."""
+    """Run the tasks, and yield the memory use at each sampling point."""
     pids = {"driver": [os.getpid()], "node": [node], "GCS": [_gcs_pid(node)]}
     step = total // POINTS
     done, next_point = 0, step
     while done < total:
         values = zray.get([echo.remote(item) for item in range(BURST)])
-        assert values == list(range(BURST)), "a task has another's value"
+        assert values == list(range(BURST)), "a task returned the wrong value"
         done += BURST
         if done >= next_point:
             next_point += step
@@ -78,22 +77,22 @@ def _course(node: int, total: int) -> Iterator[Row]:
 
 
 def _gcs_pid(node: int) -> int:
-    """Return the GCS process that serves; another one waits beside it."""
+    """Return the pid of the active GCS process, not that of its standby."""
     for child in psutil.Process(node).children(recursive=True):
         try:
             command = child.cmdline()
         except psutil.NoSuchProcess:
-            continue  # It has ended since it was listed.
+            continue  # The process has exited since it was listed.
         if "gcs" in command and "--dir" in command:
-            told = Path(command[command.index("--dir") + 1], "gcs.json").read_text()
-            return int(json.loads(told)["pid"])
+            record = Path(command[command.index("--dir") + 1], "gcs.json").read_text()
+            return int(json.loads(record)["pid"])
     raise LookupError(f"the node with pid {node} has no GCS process")
 
 
 def _slopes(memory: Curve) -> Curve:
     curve = Curve(
         "slope",
-        "What a million tasks add",
+        "Growth per million tasks",
         note=f"Least squares over the run, without its first {WARM_SHARE * 100:.0f} %.",
     )
     rows = memory.rows[int(len(memory.rows) * WARM_SHARE) :]

@@ -1,9 +1,7 @@
-"""Failover: how long does a write wait when the machine is lost whose tables led?
+"""Failover: how long a write waits after the GCS leader is lost.
 
-What    Three machines have the cluster's tables. All processes of the one that leads are killed, or
-        stopped, and a client of another one writes a key at once: until that is answered. Then the
-        machine is there again, and it is the next leader's turn.
-Never   counts how long the lost one takes to come back.
+The leader's processes are killed or stopped, and a client on another node writes a key at once. The
+lost node then rejoins, and the next leader is lost in the same way.
 """
 
 from __future__ import annotations
@@ -20,33 +18,34 @@ from tests.chaos.machines import Machine, Machines
 from zray.util import kv
 
 TITLE = "Loss of the leader"
-ABOUT = """A machine that is switched off leaves connections that end, and the others elect at once.
-One that stands still, or whose cable is pulled, says nothing: after 0.4 to 0.8 s of silence it is
-given up."""
+ABOUT = """If the leader's processes are killed, their connections close and the other voters start
+an election at once. If the leader is stopped or partitioned, they start it after an election
+timeout of 0.4 to 0.8 s."""
 TIME_LIMIT_S = 600.0
 CALM_S = 0.3
-"""The client writes for so long before: its ways are open, as those of any other client."""
+"""The client writes for this long first, so that its connections are open."""
 PAUSE_S = 0.01
-"""Between two writes, so that the machine that comes back has the CPUs."""
+"""The pause between writes leaves CPU time to the node that rejoins."""
 
 Act = Callable[[Machine], None]
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     curve = Curve(
         "leader",
         "A write while the leader is lost",
-        note="From the signal to the answer, at another machine. “Later”: the longest of the"
-        " writes that follow until the lost machine has its vote and its links again.",
+        note=(
+            'The time from the signal to the reply on another node. "Later" is the longest of'
+            " the following writes, until the lost node is a connected voter again."
+        ),
     )
-    ways: dict[str, tuple[Act, Act, int]] = {
-        "is switched off": (Machine.power_off, Machine.start, 3 if bench.quick else 30),
-        "stands still": (Machine.stand_still, Machine.go_on, 2 if bench.quick else 20),
+    faults: dict[str, tuple[Act, Act, int]] = {
+        "is killed": (Machine.power_off, Machine.start, 3 if bench.quick else 30),
+        "is stopped": (Machine.stand_still, Machine.go_on, 2 if bench.quick else 20),
     }
     machines = Machines(bench.folder)
     try:
-        for what, (lose, bring_back, times) in ways.items():
+        for what, (lose, bring_back, times) in faults.items():
             waits = [wait_s(machines, lose, bring_back) for _ in range(times)]
             first_ms = [first_s * 1e3 for first_s, _later_s in waits]
             curve.add(
@@ -63,10 +62,10 @@ def measure(bench: Bench) -> list[Curve]:
 
 
 def wait_s(machines: Machines, lose: Act, bring_back: Act) -> tuple[float, float]:
-    """Return how long a write takes that begins when the leader is lost, and any later one."""
+    """Lose the leader, and return the duration of the first write and of the longest later one."""
     leader = machines.leader()
     if leader is None:
-        raise RuntimeError("no machine leads")
+        raise RuntimeError("there is no leader")
     other = next(one for one in machines.all if one is not leader)
 
     def comes_back() -> None:

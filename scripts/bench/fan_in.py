@@ -1,9 +1,4 @@
-"""Fan-in: one task with 10 to 10 000 refs as arguments.
-
-What    Time of the one task, per ref: refs of values that are there, refs of tasks that are not,
-        refs inside a list that the task gets itself; and arrays of 1 MB, read in place.
-Never   counts the making of values: only submit, gather, run and answer.
-"""
+"""Fan-in: one task with 10 to 10,000 references as arguments."""
 
 from __future__ import annotations
 
@@ -21,33 +16,30 @@ from scripts.bench.driver import echo
 from scripts.bench.limits import Echo
 
 TITLE = "Wide fan-in"
-ABOUT = """A task whose arguments are refs begins when all of them are there. Small values travel
-inside its message; refs in a list travel as refs, and the task gets them; arrays stay where they
-are, in shared memory. The limit of the small ones is the same number of values, each pickled by
-itself, in one message there and back; that of the arrays is a copy of all their bytes."""
+ABOUT = """A task starts when all of its arguments are ready. Small values travel inside its
+message, references in a list stay references, and arrays are read in place from shared memory. The
+baseline for small values is one round trip with the same values, each pickled separately. The
+baseline for arrays is a copy of their bytes."""
 ARRAY_BYTES = 1 << 20
 
 
 @zray.remote
 def count_values(*values: Any) -> int:
-    """Return how many arguments there were."""
     return len(values)
 
 
 @zray.remote
 def count_refs(refs: list[Any]) -> int:
-    """Get refs that came in a list; returns how many there were."""
     return len(zray.get(refs))
 
 
 @zray.remote
 def first_bytes(*arrays: Any) -> int:
-    """Touch every array; returns the sum of their first bytes."""
+    """Read every array, and return the sum of their first bytes."""
     return sum(int(array[0]) for array in arrays)
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     with started_node(bench):
         return [_small(bench), _arrays(bench)]
 
@@ -126,7 +118,7 @@ def _arrays(bench: Bench) -> Curve:
         per_unit=("µs per array",),
         plotted=("µs per array", "raw copy µs"),
         unit="µs per array",
-        note="The task reads one byte of each array, where it lies.",
+        note="The task reads one byte of each array in place.",
     )
     for count in bench.sizes(1, 10, 100, 1_000, quick=10):
         refs = [zray.put(np.ones(ARRAY_BYTES, np.uint8)) for _ in range(count)]

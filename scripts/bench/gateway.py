@@ -1,10 +1,6 @@
-"""The gateway: what does a call from a program without zray cost?
+"""Gateway: the cost of a call from a client that does not use zray.
 
-What    A client in C calls an actor through the gateway, and sends the same frames to a bare ROUTER
-        in Python that sends them back, and to a bare proxy before such a ROUTER, in turns: one call
-        at a time, calls under way together, and 8 MiB both ways. Then the memory that the gateway
-        has for a client that does nothing.
-Never   measures the client: gateway_client.c has next to no cost of its own.
+The client is written in C, so that its own cost is negligible.
 """
 
 from __future__ import annotations
@@ -24,28 +20,26 @@ from scripts.bench.bench_node import COMMAND, Bench, started_node
 from scripts.bench.curve import Curve
 
 TITLE = "Clients in other languages"
-ABOUT = """A client of the gateway sends four frames and gets four. Its call goes to the gateway,
-from there to the actor, and back the same way: two round trips. A bare ROUTER in Python that sends
-the same frames back is one of them. A bare proxy in Python before such a ROUTER, with nothing to
-look up, to check or to keep, has the same way as the gateway: it is the limit of one call at a
-time. `scripts/bench/run gateway` measures all three."""
+ABOUT = """A call through the gateway takes two round trips: from the client to the gateway, and
+from the gateway to the actor. One baseline is a bare ROUTER in Python that echoes the same four
+frames, which takes one round trip. The other is a bare Python proxy in front of that ROUTER, which
+has the same path as the gateway."""
 TURNS = 12
-"""Times that the gateway and the limits take turns: a busy moment falls on all."""
+"""The gateway and the baselines alternate this often, so that noise affects all alike."""
 IDLE = 400
-"""Clients that have called once. Each has two descriptors in their process, and many systems give a
-process no more than 1024."""
+"""The number of idle clients. Each needs two descriptors, and the usual limit is 1024."""
 
 
 @zray.remote(num_cpus=0)
 class Same:
-    """An actor that does as little as one can."""
+    """An actor that returns its argument."""
 
     def same(self, value: Any) -> Any:
         return value
 
 
 class Client:
-    """gateway_client.c, connected to one end. A context manager."""
+    """A context manager for gateway_client.c, connected to one endpoint."""
 
     def __init__(self, program: Path, endpoint: str) -> None:
         self._process = subprocess.Popen(
@@ -60,19 +54,18 @@ class Client:
         self._process.communicate()
 
     def ask(self, command: str, count: int) -> float:
-        """Return what a command answers; raises RuntimeError where a call has failed."""
+        """Return the result of a command. Raise RuntimeError if a call failed."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write(f"{command} {count}\n")
         self._process.stdin.flush()
         answer = self._process.stdout.readline()
         if not answer:
-            raise RuntimeError(f"the client in C has ended: {command}")
+            raise RuntimeError(f"the C client exited during {command}")
         return float(answer)
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     program = _built(bench.folder)
     with started_node(bench, connect=False):
         zray.init(address=bench.address, namespace="default", log_to_driver=False)
@@ -100,7 +93,7 @@ def _built(folder: Path) -> Path:
 
 @contextlib.contextmanager
 def _gateway(bench: Bench) -> Iterator[tuple[str, int]]:
-    """Run a gateway to the actor; yields its endpoint and its pid."""
+    """Start a gateway to the actor, and yield its endpoint and pid."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         endpoint = f"tcp://127.0.0.1:{probe.getsockname()[1]}"
     process = subprocess.Popen(
@@ -115,12 +108,14 @@ def _gateway(bench: Bench) -> Iterator[tuple[str, int]]:
 
 
 def _calls(bench: Bench, *ends: tuple[Client, int]) -> Curve:
-    """Measure the gateway, the bare ROUTER and the proxy in turns."""
+    """Measure the gateway, the bare ROUTER and the proxy alternately."""
     curve = Curve(
         "gateway",
         "A client in C, through the gateway",
-        note="Medians of turns. CPU time is that of the gateway's process, the ROUTER's or the "
-        "proxy's; 256 calls are under way. The actor's worker shares the CPUs with all.",
+        note=(
+            "Medians of alternating runs. CPU time is that of the gateway, the ROUTER or the"
+            " proxy, with 256 calls in flight. The actor's worker shares the same CPUs."
+        ),
     )
     scale = 10 if bench.quick else 1
 
@@ -131,12 +126,12 @@ def _calls(bench: Bench, *ends: tuple[Client, int]) -> Curve:
         return (_cpu_s(pid) - before) / count * 1e6
 
     kinds: dict[str, Callable[[tuple[Client, int]], float]] = {
-        "call, one at a time": lambda end: end[0].ask("sync", 1000 // scale),
+        "synchronous call": lambda end: end[0].ask("sync", 1000 // scale),
         "CPU of a pipelined call": cpu_us,
-        "8 MiB there and back": lambda end: end[0].ask("large", 5),
+        "round trip of 8 MiB": lambda end: end[0].ask("large", 5),
     }
     for what, measured in kinds.items():
-        for end in ends:  # Caches, pages and connections are there.
+        for end in ends:  # Warm up.
             measured(end)
         turns = [[measured(end) for end in ends] for _ in range(TURNS // (4 if bench.quick else 1))]
         ours, raw, proxy = (measuring.median(samples) for samples in zip(*turns, strict=True))

@@ -1,11 +1,11 @@
-/* A client of the gateway that costs next to nothing, so that a rate is the gateway's and not its own.
+/* A minimal gateway client, so that a benchmark measures the gateway and not the client.
 
-   What    Obeys commands from standard input and answers each with a line:
-             sync COUNT      calls, one after the other          median, us
-             stream COUNT    calls, 256 of them under way        us a call
-             large COUNT     8 MiB there and back, one by one    median, us
-             idle COUNT      further clients, each calls once    how many there are
-   Caller  scripts/bench/gateway.py, which builds it.
+   It reads commands from standard input, and answers each with one line:
+     sync COUNT      synchronous calls           median, us
+     stream COUNT    calls, 256 in flight        us per call
+     large COUNT     round trips of 8 MiB        median, us
+     idle COUNT      new clients that call once  the number of clients
+   scripts/bench/gateway.py builds and runs it.
    Never   looks into a value; a call that fails ends it. */
 
 #define _POSIX_C_SOURCE 199309L

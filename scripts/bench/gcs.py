@@ -1,11 +1,4 @@
-"""The GCS: how many changes a second does it keep, one after the other and pipelined?
-
-What    A GCS process on this machine, asked from one session: writes that are on disk when they are
-        answered, reads, functions. Beside each rate that of bare LMDB commits in the same folder,
-        fsync included: the disk's own limit. And what a driver waits for a key of the whole cluster
-        at the head, and at another node, whose words the head carries to the GCS and back.
-Never   leaves a process behind.
-"""
+"""GCS: durable writes per second, sequential and pipelined."""
 
 from __future__ import annotations
 
@@ -34,17 +27,16 @@ from zray.testing import Cluster
 from zray.util import kv
 
 TITLE = "The GCS"
-ABOUT = """What must outlive a crash is written by one process into a log, one record a commit, and
-later into LMDB; what comes while a commit is under way shares the next one. One session that waits
-for each answer gets a commit for each; one with many under way gets many changes into one. The
-limit is the disk: bare commits of one put, each brought to it."""
-_NOTE = "Ratio: to bare LMDB commits of one put in a run of their own, each brought to disk."
+ABOUT = """The GCS appends each commit to a log, and later applies it to LMDB. Writes that arrive
+during a commit share the next one (group commit), so sequential writes cost a commit each and
+pipelined writes much less. The baseline is a bare, synced LMDB commit of one put."""
+_NOTE = "The ratio is to bare, synced LMDB commits of one put each."
 CODE_BYTES = 8 << 20
 OUTSTANDING = 2000
 
 
 class Asker:
-    """One session, driven by the caller."""
+    """A GCS session whose event loop the caller drives."""
 
     def __init__(self, endpoint: str) -> None:
         self.link = GcsPeer(endpoint, os.urandom(7) + b"b")
@@ -53,7 +45,7 @@ class Asker:
         )
 
     def step(self) -> None:
-        """Send, wait, receive."""
+        """Run one iteration of the session's event loop."""
         self.session.tick(time.monotonic())
         if not self.link.has_message():
             select.select([self.link.descriptor], [], [], 0.05)
@@ -61,7 +53,7 @@ class Asker:
             self.session.received(frames[0], time.monotonic())
 
     def ask(self, *asks: Callable[[Callable[[Any, Any], None]], Any]) -> list[Any]:
-        """Ask in one go and wait for all answers; raises the first error."""
+        """Send all requests and wait for their replies. Raise the first error."""
         got: list[Any] = []
 
         def done(result: Any, error: Any) -> None:
@@ -79,26 +71,26 @@ class Asker:
         return got
 
     def command(self, name: str, *fields: Any) -> Any:
-        """Ask one command and wait."""
+        """Send one command and wait for its reply."""
         return self.ask(lambda done: self.session.ask(Command(name, fields), done))[0]
 
 
 @contextmanager
 def started_gcs(folder: str) -> Iterator[str]:
-    """Start a GCS process; gives its endpoint."""
-    ours, its = os.pipe()
+    """Start a GCS process and yield its endpoint."""
+    read_end, write_end = os.pipe()
     process = subprocess.Popen(
         [
             *(sys.executable, "-m", "zray.brokers", "gcs", "--dir", f"{folder}/gcs"),
-            *("--bind", f"ipc://{folder}/gcs.sock", "--ready-fd", str(its)),
+            *("--bind", f"ipc://{folder}/gcs.sock", "--ready-fd", str(write_end)),
             "--begin",
         ],
-        pass_fds=(its,),
+        pass_fds=(write_end,),
         stdout=subprocess.DEVNULL,
     )
-    os.close(its)
+    os.close(write_end)
     try:
-        with os.fdopen(ours, "rb") as pipe:
+        with os.fdopen(read_end, "rb") as pipe:
             yield json.loads(pipe.readline())["endpoint"]
     finally:
         process.terminate()
@@ -106,10 +98,9 @@ def started_gcs(folder: str) -> Iterator[str]:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     seconds = bench.seconds(4.0)
     raw = _bare_commits(bench.folder, seconds)
-    disk = Curve("disk", "One session, values of 100 B, brought to disk", note=_NOTE)
+    disk = Curve("disk", "One session, synced values of 100 B", note=_NOTE)
     code = Curve("functions", f"A function of {CODE_BYTES >> 20} MiB", note="In chunks of 1 MiB.")
     with started_gcs(str(bench.folder)) as endpoint:
         asker = Asker(endpoint)
@@ -120,27 +111,27 @@ def measure(bench: Bench) -> list[Curve]:
 
 
 def _from_nodes(seconds: float) -> Curve:
-    """Measure reads of the key-value table by drivers: no disk, so the way is what counts."""
+    """Measure key-value reads by drivers. They use no disk, so the network path dominates."""
     curve = Curve("nodes", "kv.get() of 100 B by a driver", note="Links with CURVE, on loopback.")
     with Cluster() as cluster:
         for where in ("at the head", "at another node"):
             node = cluster.add_node(num_cpus=1)
             with zray.init(node.directory, log_to_driver=False):
                 kv.put("key", b"v" * 100)
-                found = measuring.latency(lambda: kv.get("key"), seconds)
+                latency = measuring.latency(lambda: kv.get("key"), seconds)
             curve.add(
                 {
                     "driver": where,
-                    "per s": found.per_s,
-                    "p50 µs": found.p50_us,
-                    "p99 µs": found.p99_us,
+                    "per s": latency.per_s,
+                    "p50 µs": latency.p50_us,
+                    "p99 µs": latency.p99_us,
                 }
             )
     return curve
 
 
 def _bare_commits(folder: Path, seconds: float) -> Latency:
-    """Measure commits of one put that the store does by itself."""
+    """Measure bare LMDB commits of one put each."""
     with LmdbStore(str(folder / "bare"), durability="disk") as store:
         values = iter(range(1 << 60))
 
@@ -158,27 +149,27 @@ def _figures(asker: Asker, curve: Curve, raw: Latency, seconds: float) -> None:
     def put() -> None:
         asker.command("KV_PUT", "b", b"%d" % (next(number) % 5000), b"v" * 100, True)
 
-    def row(what: str, per_s: float, found: Latency | None) -> None:
+    def row(what: str, per_s: float, latency: Latency | None) -> None:
         curve.add(
             {
                 "what": what,
                 "per s": per_s,
-                "p50 µs": None if found is None else found.p50_us,
-                "p99 µs": None if found is None else found.p99_us,
+                "p50 µs": None if latency is None else latency.p50_us,
+                "p99 µs": None if latency is None else latency.p99_us,
                 "raw per s": raw.per_s,
                 "ratio": per_s / raw.per_s,
             }
         )
 
-    found = measuring.latency(put, seconds)
-    row("writes, one after the other", found.per_s, found)
-    row("writes, many under way", pipelined_per_s(asker, seconds, number), None)
+    latency = measuring.latency(put, seconds)
+    row("sequential writes", latency.per_s, latency)
+    row("pipelined writes", pipelined_per_s(asker, seconds, number), None)
     read = measuring.latency(lambda: asker.command("KV_GET", "b", b"1"), seconds / 2)
-    row("reads, one after the other", read.per_s, read)
+    row("sequential reads", read.per_s, read)
 
 
 def pipelined_per_s(asker: Asker, seconds: float, number: Iterator[int]) -> float:
-    """Return acknowledged writes in a second with many outstanding."""
+    """Return the acknowledged writes per second with many in flight."""
     answered = 0
 
     def done(_result: Any, error: Any) -> None:

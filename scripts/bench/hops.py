@@ -1,9 +1,8 @@
-"""The way of a call to another node, with nothing on it: four bare processes in a row.
+"""The baseline for a call between nodes: four bare processes in a row.
 
-What    Caller, node, node, actor, joined by unix streams, and by TCP between the nodes, which they
-        read themselves or have libzmq's I/O threads read. The difference is what nodes could gain
-        that read their links themselves.
-Never   imports zray.
+A caller, two nodes and an actor are joined by unix streams, with TCP between the nodes. The nodes
+read the TCP link either directly or through libzmq's I/O threads. The difference is what zray could
+gain by bypassing libzmq there.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _NULL, _CURVE = "libzmq", "libzmq with CURVE"
 
 
 class Stream:
-    """Messages over a stream socket, one after the other."""
+    """Length-prefixed messages over a stream socket."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
@@ -55,7 +54,7 @@ def _echo(caller: Stream) -> None:
 
 
 def _carry(here: Stream, there: Stream) -> None:
-    """Be a node that reads its link itself."""
+    """Relay messages, reading the TCP link directly."""
     poller = select.epoll()
     ways = {here.socket.fileno(): (here, there), there.socket.fileno(): (there, here)}
     for descriptor in ways:
@@ -67,7 +66,7 @@ def _carry(here: Stream, there: Stream) -> None:
 
 
 def _carry_by_zeromq(here: Stream, link: zmq.Socket[bytes]) -> None:
-    """Be a node that has libzmq read its link."""
+    """Relay messages, reading the TCP link through libzmq."""
     poller = select.epoll()
     poller.register(here.socket.fileno(), select.EPOLLIN)
     poller.register(link.getsockopt(zmq.FD), select.EPOLLIN)
@@ -114,7 +113,7 @@ def _child(run: Callable[[], object]) -> int:
 
 
 def median_us(link: str) -> float:
-    """Return how long a round trip takes where the nodes' link is read in this way."""
+    """Return the median round trip for this kind of link."""
     caller, near = map(Stream, socket.socketpair())
     far, actor = map(Stream, socket.socketpair())
     children = [_child(lambda: _echo(actor))]

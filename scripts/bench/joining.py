@@ -1,9 +1,4 @@
-"""Joining: how long until a node that is added to a running cluster has run a task?
-
-What    From the start of the command, or of the call, to the value of a task that only the new
-        node can run; and what of that is the join.
-Never   counts the end of the node.
-"""
+"""Joining: the time until a new node of a running cluster has run a task."""
 
 from __future__ import annotations
 
@@ -20,13 +15,13 @@ from scripts.bench.driver import echo
 from zray.testing import Cluster
 
 TITLE = "Adding a node"
-ABOUT = """A cluster of two nodes runs, with a driver, and a third one joins. It is of use when a
-task that needs what only the third one has is done there. A node is two Python processes (the node,
-and the zygote that workers are forked from), so the limit is two interpreters that do nothing."""
+ABOUT = """A third node joins a running cluster of two. It counts as usable when it has run a task
+that needs a resource of its own. A node is two Python processes, itself and the zygote that forks
+its workers, so the baseline is the start of two interpreters."""
 
 
 class _Adding:
-    """One cluster, to which nodes are added one after the other."""
+    """Adds nodes to one cluster, one at a time."""
 
     def __init__(self, bench: Bench, cluster: Cluster) -> None:
         self._bench = bench
@@ -34,7 +29,7 @@ class _Adding:
         self._number = 0
 
     def by_code(self) -> tuple[float, float]:
-        """Return seconds until Cluster.add_node() has returned, and until a task was done."""
+        """Return the seconds until Cluster.add_node() returns, and until a task has run there."""
         self._number += 1
         name = f"new{self._number}"
         started = time.perf_counter()
@@ -46,7 +41,7 @@ class _Adding:
         return joined_s, usable_s
 
     def by_command(self) -> tuple[float, float]:
-        """The same of `zray-node start --join`, its own interpreter included."""
+        """Return the same times for `zray-node start --join`, including its interpreter's start."""
         self._number += 1
         name = f"new{self._number}"
         directory = str(self._bench.folder / f"n{self._number}")
@@ -71,11 +66,10 @@ class _Adding:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     curve = Curve(
         "usable",
         "A third node",
-        note="Joined: all nodes know it. Usable: a task has run on it. Longest: of all.",
+        note="Joined: all nodes know the new one. Usable: a task has run on it.",
     )
     times = 2 if bench.quick else 9
     raw_s = measuring.median(limits.python_s("pass") for _ in range(times)) * 2
@@ -84,19 +78,19 @@ def measure(bench: Bench) -> list[Curve]:
             cluster.add_node(num_cpus=1)
         zray.init(address=cluster.address, log_to_driver=False)
         adding = _Adding(bench, cluster)
-        ways: dict[str, Callable[[], tuple[float, float]]] = {
+        methods: dict[str, Callable[[], tuple[float, float]]] = {
             "Cluster.add_node()": adding.by_code,
             "zray-node start --join": adding.by_command,
         }
-        for name, add in ways.items():
-            found = [add() for _ in range(times)]
-            usable_s = measuring.median(usable for _joined, usable in found)
+        for name, add in methods.items():
+            samples = [add() for _ in range(times)]
+            usable_s = measuring.median(usable for _joined, usable in samples)
             curve.add(
                 {
                     "by": name,
-                    "joined ms": measuring.median(joined for joined, _usable in found) * 1e3,
+                    "joined ms": measuring.median(joined for joined, _usable in samples) * 1e3,
                     "usable ms": usable_s * 1e3,
-                    "longest ms": max(usable for _joined, usable in found) * 1e3,
+                    "longest ms": max(usable for _joined, usable in samples) * 1e3,
                     "raw ms": raw_s * 1e3,
                     "ratio": usable_s / raw_s,
                 }

@@ -1,9 +1,4 @@
-"""Journals: what an actor pays to come back as it was, and how soon it is back.
-
-What    The same actor without a journal, with one, and with one that its home has a copy of, called
-        in turns; and the time from the kill of its worker to the next reply.
-Never   compares actors that run at the same time.
-"""
+"""Journals: the cost of recoverable actors, and their recovery time."""
 
 from __future__ import annotations
 
@@ -18,10 +13,11 @@ from scripts.bench.bench_node import Bench, started_node
 from scripts.bench.curve import Curve
 from zray.testing import Cluster
 
-TITLE = "Actors that come back as they were"
-ABOUT = """An actor adds numbers. With `recovery="replay"` each call is in a journal before it runs,
-with `"state"` the state is, before the reply leaves; with `survives="node"` a reply waits until
-another node has the journal too. The limit is the same actor without any of that, in turns."""
+TITLE = "Recoverable actors"
+ABOUT = """The actor adds numbers. With `recovery="replay"` each call is journaled before it runs.
+With `recovery="state"` the state is journaled before the reply is sent. With `survives="node"` the
+reply also waits until a second node has the record. The baseline is the same actor without
+recovery."""
 CALLS = 8000
 SYNC_S = 0.3
 ROUNDS = 9
@@ -49,11 +45,10 @@ def _counter() -> Any:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     cost = Curve(
         "journals",
-        "What a journal costs",
-        note="Medians of rounds in turns. Asynchronous: 8000 calls, then their results.",
+        "The cost of a journal",
+        note="Medians of alternating rounds. The rate is that of 8,000 pipelined calls.",
     )
     rounds = 3 if bench.quick else ROUNDS
     with started_node(bench):
@@ -85,14 +80,17 @@ def _compare(curve: Curve, kinds: dict[str, Any], rounds: int, where: dict[str, 
     for name in kinds:
         rate, sync_us = measuring.median(rates[name]), measuring.median(syncs[name])
         row = {"actor": name, "calls/s": rate, "ratio": rate / base_rate}
-        curve.add({**row, "synchronous µs": sync_us, "more µs": sync_us - base_us})
+        curve.add({**row, "synchronous µs": sync_us, "extra µs": sync_us - base_us})
 
 
 def _back(rounds: int) -> Curve:
     curve = Curve(
         "back",
         "From the kill of an actor's worker to its next reply",
-        note="After 10 000 calls behind the last checkpoint; the new worker's start is in it.",
+        note=(
+            "The journal holds 10,000 calls after the last checkpoint. The time includes the"
+            " start of a new worker."
+        ),
     )
     late_ms = []
     for _ in range(rounds):

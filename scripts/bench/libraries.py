@@ -1,9 +1,4 @@
-"""libraries: environments, executors and scikit-learn, beside what people use for them.
-
-What    Steps a second of vector environments, calls a second of executors, and a grid search, each
-        in turns with AsyncVectorEnv, ProcessPoolExecutor and loky; the median of the ratios.
-Never   counts the start of a pool or of environments, but in the row that says so.
-"""
+"""Libraries: zray's adapters compared with AsyncVectorEnv, ProcessPoolExecutor and loky."""
 
 from __future__ import annotations
 
@@ -24,30 +19,29 @@ from scripts.bench.curve import Curve, Row
 from zray.util.executor import Executor
 from zray.util.gymnasium import VectorEnv
 
-TITLE = "other libraries"
-ABOUT = """What `zray.util.gymnasium`, `zray.util.executor` and `zray.util.joblib` stand for,
-beside it, in turns in one run: the ratio is theirs over ours in time, so more is better. A
-simulator of 1 ms computes for so long; CartPole takes a few microseconds."""
+TITLE = "Other libraries"
+ABOUT = """Each of `zray.util.gymnasium`, `zray.util.executor` and `zray.util.joblib` is compared
+with the library that it replaces, in alternating runs. The speed-up is that library's time divided
+by zray's. A CartPole step takes a few microseconds."""
 
 CALLS = 2000
 TURNS = 3
 CLEARLY = 0.8
-"""A ratio is good to a fifth: what is missed by less is noise."""
+"""Ratios are accurate to about 20 %, so a smaller miss is noise."""
 
 Compared = tuple[Callable[[], float], Callable[[], float]]
-"""Seconds that the same work takes here, and there."""
+"""Two functions that time the same work, with zray and with the other library."""
 
 
 class Simulator(gymnasium.Wrapper[Any, Any, Any, Any]):
-    """An environment that computes for some microseconds a step."""
+    """An environment that uses a fixed amount of CPU time in each step."""
 
     def __init__(self, env: Any, step_us: int) -> None:
         super().__init__(env)
         self.step_us = step_us
 
     def step(self, action: Any) -> Any:
-        """Compute, then step."""
-        # By the clock it would get on while it waits for a CPU, as simulators do not.
+        # Use CPU time: wall time would pass while the process waits for a CPU.
         end = time.thread_time() + self.step_us / 1e6
         while time.thread_time() < end:
             pass
@@ -55,8 +49,8 @@ class Simulator(gymnasium.Wrapper[Any, Any, Any, Any]):
 
 
 def _environment(step_us: int) -> Any:
-    made = gymnasium.make("CartPole-v1")
-    return Simulator(made, step_us) if step_us else made
+    environment = gymnasium.make("CartPole-v1")
+    return Simulator(environment, step_us) if step_us else environment
 
 
 def _step_s(make: Callable[[list[Any]], Any], count: int, step_us: int, seconds: float) -> float:
@@ -99,34 +93,33 @@ def _search_s(backend: str) -> float:
 
 
 def _row(what: str, compared: Compared, wanted: float, *, turns: int = TURNS) -> Row:
-    """Measure in turns, since a machine drifts."""
-    found = [(compared[0](), compared[1]()) for _ in range(turns)]
+    """Measure the two sides alternately, because the machine's speed drifts."""
+    pairs = [(compared[0](), compared[1]()) for _ in range(turns)]
     return {
         "what": what,
-        "ms": measuring.median(here for here, _there in found) * 1e3,
-        "raw ms": measuring.median(there for _here, there in found) * 1e3,
-        "times as quick": measuring.median(there / here for here, there in found),
-        "wanted": wanted,
+        "ms": measuring.median(here for here, _there in pairs) * 1e3,
+        "raw ms": measuring.median(there for _here, there in pairs) * 1e3,
+        "speed-up": measuring.median(there / here for here, there in pairs),
+        "target": wanted,
     }
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
-    curve = Curve("libraries", "The same work there and here")
+    curve = Curve("libraries", "The same work with zray and with the usual library")
     seconds = bench.seconds(1.0)
     with started_node(bench):
         cartpoles = _environments(64, 0, 2, seconds)
         curve.add(_row("a step of 64 CartPoles, in 2 actors", cartpoles, 4.0))
         simulators = _environments(8, 1000, 8, seconds)
-        curve.add(_row("a step of 8 simulators of 1 ms, an actor each", simulators, 0.95))
+        curve.add(_row("a step of 8 simulators of 1 ms, in 8 actors", simulators, 0.95))
         simulators = _environments(8, 1000, 2, seconds)
-        curve.add(_row("the same, in 2 actors", simulators, 0.95))
+        curve.add(_row("a step of 8 simulators of 1 ms, in 2 actors", simulators, 0.95))
         with Executor() as here, ProcessPoolExecutor(NUM_CPUS) as there:
             _map_s(here), _map_s(there)
             maps = functools.partial(_map_s, here), functools.partial(_map_s, there)
             curve.add(_row(f"{CALLS} tiny calls by Executor.map", maps, 1.0))
         if importlib.util.find_spec("sklearn") is None:
-            curve.note = "scikit-learn is not installed here: its rows are missing."
+            curve.note = "scikit-learn was not installed, so its rows are missing."
             return [curve]
         from zray.util.joblib import register
 
@@ -138,9 +131,9 @@ def measure(bench: Bench) -> list[Curve]:
 
 
 def missed(curves: list[Curve]) -> str:
-    """Return what is clearly slower than wanted."""
+    """Return the rows that clearly miss their target."""
     return "\n".join(
-        f"{row['what']}: {row['times as quick']:.2f} times as quick, and {row['wanted']} is wanted"
+        (f"{row['what']}: the speed-up is {row['speed-up']:.2f}, and the target is {row['target']}")
         for row in curves[0].rows
-        if float(row["times as quick"] or 0) < CLEARLY * float(row["wanted"] or 0)
+        if float(row["speed-up"] or 0) < CLEARLY * float(row["target"] or 0)
     )

@@ -1,9 +1,7 @@
-"""What the machine can do at best: bare ZeroMQ, bare memory, bare processes.
+"""Baselines without zray: bare ZeroMQ round trips, pipelines, memory copies and forks.
 
-What    The same shape of work as a benchmark, without zray: round trips, a pipeline of batches,
-        copies, forks. Each is taken in the run it is compared in, so that a busy or a slow machine
-        changes both sides of a ratio.
-Never   imports zray. The echoing processes are this file run as a program.
+Each baseline is measured in the same run as its benchmark, so that a slow or busy machine affects
+both sides of a ratio. The peer processes are this module, run as a program.
 """
 
 from __future__ import annotations
@@ -32,13 +30,14 @@ BODY = b"x" * 100
 WINDOW = 256
 BATCH = 128
 ARRAY_LEN = 5000
-"""Numbers of eight bytes: 40 kB."""
+"""The array has 8-byte elements, so its size is 40 kB."""
 QUIT = b"quit"
 _numbers = itertools.count()
 _send = zmq.backend.Socket.send
 _receive = zmq.backend.Socket.recv
 _option = zmq.backend.Socket.get
-_MORE, _HAS_MORE = int(zmq.SNDMORE), int(zmq.RCVMORE)  # An enum costs more than the frame.
+# An enum operation costs more than sending a frame.
+_MORE, _HAS_MORE = int(zmq.SNDMORE), int(zmq.RCVMORE)
 
 
 def _program(*arguments: object) -> subprocess.Popen[bytes]:
@@ -49,10 +48,10 @@ def _program(*arguments: object) -> subprocess.Popen[bytes]:
 
 
 class Echo:
-    """A process that sends back what it receives, and a socket to it. A context manager.
+    """A context manager for an echo process and a socket connected to it.
 
     Args:
-        folder: where its ipc socket lies; None: over TCP.
+        folder: the directory of its ipc socket, or None for TCP.
     """
 
     def __init__(self, folder: Path | None) -> None:
@@ -76,17 +75,16 @@ class Echo:
         self._context.destroy(0)
 
     def round_trip(self, body: bytes) -> bytes:
-        """Send, wait for the answer."""
         _send(self.socket, body)
         answer: bytes = _receive(self.socket)
         return answer
 
     def latency(self, seconds: float) -> Latency:
-        """Measure round trips of 100 B, one after the other."""
+        """Measure synchronous round trips of 100 B."""
         return measuring.latency(lambda: self.round_trip(BODY), seconds)
 
     def per_s(self, seconds: float) -> float:
-        """Return round trips of 100 B in a second with 256 of them in flight."""
+        """Return the round trips of 100 B per second, with 256 in flight."""
         socket = self.socket
         for _ in range(WINDOW):
             _send(socket, BODY)
@@ -102,13 +100,9 @@ class Echo:
 
 
 def clients_per_s(folder: Path, count: int, seconds: float, *, shared: bool) -> float:
-    """Return synchronous round trips in a second of ``count`` client processes together.
+    """Return the total synchronous round trips per second of ``count`` client processes.
 
-    Args:
-        folder: where sockets lie.
-        count: client processes.
-        seconds: how long they work.
-        shared: True: all call one echo process; False: each has one of its own.
+    If ``shared`` is true, all clients call one echo process. Otherwise each has its own.
     """
     echoes = [Echo(folder) for _ in range(1 if shared else count)]
     begin = folder / f"begin-{next(_numbers)}"
@@ -128,7 +122,7 @@ def clients_per_s(folder: Path, count: int, seconds: float, *, shared: bool) -> 
 
 @contextlib.contextmanager
 def router(endpoint: str) -> Iterator[tuple[str, int]]:
-    """Run a bare ROUTER that sends every message back; yields its endpoint and its pid."""
+    """Run a bare ROUTER that echoes every message, and yield its endpoint and pid."""
     process = _program("router", endpoint)
     assert process.stdout is not None
     try:
@@ -140,7 +134,7 @@ def router(endpoint: str) -> Iterator[tuple[str, int]]:
 
 @contextlib.contextmanager
 def proxy(endpoint: str, folder: Path) -> Iterator[tuple[str, int]]:
-    """Run a bare proxy before such a ROUTER in another process; yields its endpoint and its pid."""
+    """Run a bare proxy in front of such a ROUTER, and yield its endpoint and pid."""
     with router(f"ipc://{folder}/behind-{next(_numbers)}") as (behind, _pid):
         process = _program("proxy", endpoint, behind)
         assert process.stdout is not None
@@ -152,14 +146,15 @@ def proxy(endpoint: str, folder: Path) -> Iterator[tuple[str, int]]:
 
 
 class Pipeline:
-    """Two processes that unpickle, call and pickle whole batches, fed directly.
+    """Two processes that unpickle, run and pickle batches of calls.
 
-    The least a task system on pickle and ZeroMQ can do: no router, no ids, no refs.
+    This is the least that a task system on pickle and ZeroMQ can do: it has no router, ids or
+    references.
 
     Args:
-        folder: where its ipc socket lies.
-        mode: "tasks": arguments pickled one by one, 128 to a batch. "map": a list pickled whole.
-            "take" and "make": as "tasks", but each takes or makes an array of 40 kB.
+        folder: the directory of its ipc socket.
+        mode: "tasks" pickles each call's arguments separately, and "map" pickles one list. "take"
+            and "make" are like "tasks", but each call takes or returns 40 kB.
     """
 
     def __init__(self, folder: Path, mode: str) -> None:
@@ -184,7 +179,7 @@ class Pipeline:
         self._context.destroy(0)
 
     def run_s(self, count: int, chunk: int) -> float:
-        """Return the seconds for ``count`` tasks that return their argument, values included."""
+        """Return the seconds needed to run ``count`` identity tasks and receive their values."""
         started = time.perf_counter()
         free = [name for name in self._names for _ in range(2)]
         done = 0
@@ -212,7 +207,7 @@ class Pipeline:
 
 
 def copy_s(size_bytes: int, budget_s: float) -> float:
-    """Return the seconds of np.copyto between two arrays whose pages are there already."""
+    """Return the duration of np.copyto between two arrays whose pages are resident."""
     source, target = np.ones(size_bytes, np.uint8), np.ones(size_bytes, np.uint8)
     return measuring.median_s(lambda: np.copyto(target, source), budget_s=budget_s)
 
@@ -223,19 +218,17 @@ def python_s(program: str) -> float:
 
 
 def forks_s(folder: Path, count: int, *, nested: bool) -> float:
-    """Return the seconds in which ``count`` forked processes have answered one message each.
+    """Return the seconds until ``count`` forked processes have each sent one message.
 
-    Args:
-        folder: where sockets lie.
-        count: processes, all alive at the same time.
-        nested: True: the next one is forked when the last one has answered.
+    All the processes stay alive. If ``nested`` is true, each is forked only after the previous one
+    has answered.
     """
     endpoint = f"ipc://{folder}/forks-{next(_numbers)}"
     program = _program("forks", endpoint, count, int(nested))
     return float(program.communicate()[0])
 
 
-# -- the other side ------------------------------------------------------------------------------
+# -- the peer processes --------------------------------------------------------------------------
 
 
 def _echo(endpoint: str) -> None:
@@ -245,15 +238,15 @@ def _echo(endpoint: str) -> None:
     socket.bind(endpoint)
     print(socket.getsockopt_string(zmq.LAST_ENDPOINT), flush=True)
     while True:
-        who, body = _receive(socket), _receive(socket)
+        client, body = _receive(socket), _receive(socket)
         if body == QUIT:
             return
-        _send(socket, who, zmq.SNDMORE)
+        _send(socket, client, zmq.SNDMORE)
         _send(socket, body)
 
 
 def _router(endpoint: str) -> None:
-    """Send each message back as it came, however many frames it has, until killed."""
+    """Echo multipart messages until killed."""
     context: zmq.Context[Any] = zmq.Context()
     socket = context.socket(zmq.ROUTER)
     socket.bind(endpoint)
@@ -263,7 +256,7 @@ def _router(endpoint: str) -> None:
 
 
 def _proxy(endpoint: str, behind: str) -> None:
-    """Pass on messages between a ROUTER and a DEALER, until killed."""
+    """Relay messages between a ROUTER and a DEALER until killed."""
     context: zmq.Context[Any] = zmq.Context()
     front, back = context.socket(zmq.ROUTER), context.socket(zmq.DEALER)
     front.bind(endpoint)
@@ -279,7 +272,7 @@ def _proxy(endpoint: str, behind: str) -> None:
 
 
 def _pass_on(source: zmq.Socket[Any], target: zmq.Socket[Any]) -> None:
-    """Send on a message as it came, however many frames it has."""
+    """Forward one multipart message."""
     frames = [_receive(source)]
     while _option(source, _HAS_MORE):
         frames.append(_receive(source))
@@ -322,7 +315,7 @@ def _same(item: int) -> int:
 
 
 def _drop(_item: Any) -> None:
-    """Take something."""
+    """Discard the argument."""
 
 
 def _array(_item: int) -> Any:
@@ -340,7 +333,7 @@ def _run_map(body: bytes) -> bytes:
 
 
 def _forks(endpoint: str, count: str, nested: str) -> None:
-    """Fork children that greet, from a process that has never made a zmq context."""
+    """Time the forks, from a parent process that has never created a zmq context."""
     order, go = os.pipe()
     parent = os.fork()
     if parent == 0:

@@ -1,9 +1,4 @@
-"""The ledger: how many task specs a second does it take, and what does it add to a task?
-
-What    Records of one spec each, appended as a node does it; and tasks on one node with the ledger
-        and without it (lineage_bytes=0), by turns: seconds and CPU time of all processes.
-Never   waits for the disk: what is written survives the death of the node, as in a node.
-"""
+"""Lineage log: its append rate, and its overhead per task."""
 
 from __future__ import annotations
 
@@ -21,31 +16,33 @@ from scripts.bench.curve import Curve
 from scripts.bench.driver import echo
 from zray.brokers.storage.lineage_log import Ledger
 
-TITLE = "The ledger"
-ABOUT = """A node keeps what was submitted to it, so that lost results can be made again: batches go
-into a queue and a few times a second to disk, in blobs with a checksum. The limit is a file that
-the same bytes are appended to, with the same checksum, and nothing else."""
+TITLE = "The lineage log"
+ABOUT = """A node logs the tasks submitted to it, so that lost results can be reconstructed. It
+buffers the batches and writes them a few times a second, with a checksum. The baseline appends the
+same bytes and checksum to a plain file."""
 SPEC_BYTES = (100, 200, 1000)
 APPEND_LEN = 100
-"""Specs of one message, about."""
+"""About the number of task specs in one message."""
 FLUSH_LEN = 20_000
-"""Specs between two flushes: what a node has queued in a tenth of a second."""
+"""The specs between two flushes: about what a node queues in 0.1 s."""
 BURST = 5000
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     return [_appended(bench), _of_a_task(bench)]
 
 
-# -- by itself -------------------------------------------------------------------------------------
+# -- the log alone -------------------------------------------------------------------------------
 
 
 def _appended(bench: Bench) -> Curve:
     curve = Curve(
         "append",
         "Task specs appended and written",
-        note="One record a spec; a node writes one a batch, which is less. Ratio: to a file.",
+        note=(
+            "Each record holds one spec; a node writes one record per batch, which is cheaper."
+            " The ratio is to a plain file."
+        ),
     )
     for nbytes in SPEC_BYTES:
         ours = _rate(bench, nbytes)
@@ -59,7 +56,7 @@ def _specs(nbytes: int) -> list[bytes]:
 
 
 def _rate(bench: Bench, nbytes: int) -> float:
-    """Return specs a second, in a ledger that has reached its cap for most of the time."""
+    """Return the specs per second, for a log that is at its size limit most of the time."""
     specs, count = _specs(nbytes), 0
     with Ledger(bench.folder / f"ledger-{nbytes}", max_bytes=64 << 20) as ledger:
         started = time.perf_counter()
@@ -73,7 +70,7 @@ def _rate(bench: Bench, nbytes: int) -> float:
 
 def _raw_rate(path: Path, nbytes: int, seconds: float) -> float:
     specs, count = _specs(nbytes), 0
-    # Rewritten from its beginning now and then: a cap, as cheap as one can be.
+    # Rewinding the file is the cheapest possible size limit.
     with open(path, "wb", buffering=0) as file:
         started = time.perf_counter()
         while time.perf_counter() - started < seconds:
@@ -92,22 +89,23 @@ def _raw_rate(path: Path, nbytes: int, seconds: float) -> float:
 def _of_a_task(bench: Bench) -> Curve:
     curve = Curve(
         "task",
-        "A task on one node, with the ledger and without",
-        note="Medians of turns, each a node of its own. CPU: of driver, node and workers, user and "
-        "system. Ratio: CPU time to that without the ledger.",
+        "A task on one node, with and without the lineage log",
+        note=(
+            "Medians of alternating runs, each on a new node. CPU time is the user and system"
+            " time of driver, node and workers. The ratio is that of the CPU times."
+        ),
     )
-    found: dict[str, list[tuple[float, float]]] = {"without": [], "with": []}
+    costs: dict[str, list[tuple[float, float]]] = {"without": [], "with": []}
     for turn in range(3 if bench.quick else 10):
-        # Each is first as often as the other: what a machine does in the course of a minute falls
-        # on both.
-        for name in list(found)[:: -1 if turn % 2 else 1]:
-            found[name].append(_cost(bench, "1GiB" if name == "with" else "0"))
-    without_us = measuring.median(cpu for _wall, cpu in found["without"])
-    for name, samples in found.items():
+        # Alternate the order, so that the machine's drift affects both alike.
+        for name in list(costs)[:: -1 if turn % 2 else 1]:
+            costs[name].append(_cost(bench, "1GiB" if name == "with" else "0"))
+    without_us = measuring.median(cpu for _wall, cpu in costs["without"])
+    for name, samples in costs.items():
         cpu_us = measuring.median(cpu for _wall, cpu in samples)
         curve.add(
             {
-                "ledger": name,
+                "lineage log": name,
                 "µs per task": measuring.median(wall for wall, _cpu in samples),
                 "CPU µs per task": cpu_us,
                 "ratio": cpu_us / without_us,
@@ -117,11 +115,11 @@ def _of_a_task(bench: Bench) -> Curve:
 
 
 def _cost(bench: Bench, lineage_bytes: str) -> tuple[float, float]:
-    """Return microseconds and CPU microseconds of a task."""
+    """Return the wall time and the CPU time of a task, in microseconds."""
     os.environ["ZRAY_LINEAGE_BYTES"] = lineage_bytes
     with zray.init("local", num_cpus=NUM_CPUS, log_to_driver=False):
         measuring.wait_until(lambda: idle_workers() >= NUM_CPUS, "the first workers")
-        for _ in range(4):  # Caches and rings fill.
+        for _ in range(4):  # Warm up.
             _burst()
         processes = [psutil.Process(), *psutil.Process().children(recursive=True)]
         bursts, before = 10 if bench.quick else 40, _cpu_s(processes)

@@ -1,9 +1,4 @@
-"""Links: how much is lost of bare ZeroMQ between two nodes, with and without keys?
-
-What    The same two sockets a direction, in the same run: bare DEALER to ROUTER, and Links to
-        LinkInbox served from a poll as a node does; both with and without CURVE.
-Never   starts a node; writes files, but for keys in the folder of the run.
-"""
+"""Peer links: their overhead over bare ZeroMQ, with and without CURVE."""
 
 from __future__ import annotations
 
@@ -27,10 +22,10 @@ from zray.net.node_sockets import new_context
 from zray.net.peer_dealers import Links
 from zray.net.peer_router import LinkInbox
 
-TITLE = "Links"
-ABOUT = """All that two nodes say to each other goes over one link: ZeroMQ over TCP, with CURVE
-where the cluster has keys. The limit is a bare DEALER and ROUTER with the same frames in the same
-run, which knows no peers, no limits and no end of a connection."""
+TITLE = "Peer links"
+ABOUT = """All control traffic between two nodes uses one link: ZeroMQ over TCP, with CURVE if the
+cluster has keys. The baseline is a bare DEALER and ROUTER with the same frames, which track no
+peers, limits or disconnections."""
 HEADER = b"h" * 40
 BODY = b"x" * 100
 BURST = 500
@@ -40,7 +35,7 @@ _receive = zmq.backend.Socket.recv
 
 
 class End(Protocol):
-    """One process's side."""
+    """One end of a link."""
 
     address: str
 
@@ -50,7 +45,7 @@ class End(Protocol):
 
 
 class Bare:
-    """A ROUTER and a DEALER, two frames a message, nothing else."""
+    """A bare ROUTER and DEALER that exchange two-frame messages."""
 
     def __init__(self, keys: ClusterKeys | None) -> None:
         self._keys = keys
@@ -81,7 +76,7 @@ class Bare:
 
 
 class Linked:
-    """Links and LinkInbox, and the poll that a node's loop makes around them."""
+    """A peer link, polled in the same way as in a node's event loop."""
 
     def __init__(self, keys: ClusterKeys | None) -> None:
         context = new_context()
@@ -130,14 +125,15 @@ def _answer(kind: str, folder: str, address: str) -> None:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     keys = ClusterKeys.create(str(bench.folder / "keys")).directory
     seconds = bench.seconds(4.0)
     curve = Curve(
         "links",
         "One link, two processes",
-        note="Messages of 140 B one way, and round trips one at a time. Ratio: messages to those "
-        "of bare ZeroMQ. Slower: round trip over that of bare ZeroMQ.",
+        note=(
+            "One-way messages of 140 B, and synchronous round trips. Ratio: the message rate"
+            " relative to bare ZeroMQ. Slower: the round trip relative to bare ZeroMQ."
+        ),
     )
     for name, folder in (("without keys", ""), ("CURVE", keys)):
         raw_rate, raw_us = _rate_and_round_trip("bare", folder, seconds)
@@ -157,7 +153,7 @@ def measure(bench: Bench) -> list[Curve]:
 
 
 def _rate_and_round_trip(kind: str, folder: str, seconds: float) -> tuple[float, float]:
-    """Return (messages a second one way, median round trip in microseconds)."""
+    """Return the one-way messages per second, and the median round trip in microseconds."""
     end = KINDS[kind](ClusterKeys.load(folder) if folder else None)
     program = [sys.executable, "-m", "scripts.bench.links", kind, folder, end.address]
     with subprocess.Popen(program, stdout=subprocess.PIPE, text=True) as process:

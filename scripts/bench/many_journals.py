@@ -1,8 +1,4 @@
-"""Many journals: 2000 actors share workers, one worker dies, and its actors come back.
-
-What    Which calls run again, and how soon each actor answers, with checkpoints and without.
-Never   asks an actor anything before the kill that would write a checkpoint.
-"""
+"""Many journals: the recovery of hundreds of actors that shared one killed worker."""
 
 from __future__ import annotations
 
@@ -17,21 +13,21 @@ from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve
 from zray.util import state
 
-TITLE = "Many actors that come back"
-ABOUT = """2000 actors with `recovery="replay"` live in five workers, and each has had 29 calls
-when one worker is killed with its 400 actors. These come back in the other four and in a new one.
-Without checkpoints all their calls run again, with `checkpoint_every=10` those behind the last
-one."""
+TITLE = "Many recoverable actors"
+ABOUT = """Five workers host 2,000 actors with `recovery="replay"`. After each actor has had 29
+calls, one worker is killed, and its 400 actors recover in the other workers and in a new one.
+Without checkpoints all of their calls are replayed. With `checkpoint_every=10` only the calls after
+the last checkpoint are."""
 WORKERS = 5
 CALLS, EVERY = 29, 10
 WORK = range(1500)
-"""To add these up takes some 20 us."""
+"""Summing this range takes about 20 us."""
 POINTS = 10
 WAYS = {"without": {}, "with": {"checkpoint_every": EVERY}}
 
 
 def _counter() -> Any:
-    """Return an actor class that counts the runs of its methods, in its process."""
+    """Return an actor class that counts the method executions in its process."""
     runs = [0]
 
     class Counter:
@@ -50,12 +46,12 @@ def _counter() -> Any:
 
 
 def _workers() -> dict[str, int]:
-    """Return the pid of the worker that each actor lives in."""
+    """Return the pid of each actor's worker."""
     return {row.actor_id: row.pid for row in state.list_actors(limit=10_000)}
 
 
 def _fill_workers(counter: Any) -> None:
-    """Make actors until all workers are there: the next ones are dealt out evenly."""
+    """Create actors until all workers exist, so that later actors are spread evenly."""
     actors: list[Any] = []
 
     def are_there() -> bool:
@@ -67,12 +63,16 @@ def _fill_workers(counter: Any) -> None:
 
 
 def _runs(actors: list[Any]) -> dict[int, int]:
-    """Return how many calls have run in each worker that these live in."""
+    """Return the number of executed calls in each of these actors' workers."""
     return dict(zray.get([actor.runs.remote() for actor in actors], timeout=measuring.WAIT_S))
 
 
 def _came_back(count: int, options: dict[str, int]) -> tuple[int, int, list[float], float]:
-    """Kill a worker; return who recovers, calls that ran again, ms to answers, calls a second."""
+    """Kill a worker.
+
+    Return the number of recovered actors, the number of replayed calls, the milliseconds until each
+    actor replied, and the calls per second before the kill.
+    """
     with zray.init(num_cpus=WORKERS):
         counter = _counter().options(**options)
         _fill_workers(counter)
@@ -83,14 +83,14 @@ def _came_back(count: int, options: dict[str, int]) -> tuple[int, int, list[floa
             zray.get([actor.add.remote() for actor in actors], timeout=measuring.WAIT_S)
         per_s = (CALLS - 1) * count / (time.perf_counter() - began)
         pids = _workers()
-        homes: dict[int, list[Any]] = {}
+        by_worker: dict[int, list[Any]] = {}
         for actor in actors:
-            homes.setdefault(pids[actor._actor_id.hex()], []).append(actor)
-        victim, *others = sorted(homes)
-        before = _runs([homes[pid][0] for pid in others])
+            by_worker.setdefault(pids[actor._actor_id.hex()], []).append(actor)
+        victim, *others = sorted(by_worker)
+        before = _runs([by_worker[pid][0] for pid in others])
         killed = time.perf_counter()
         os.kill(victim, signal.SIGKILL)
-        waiting, late_ms = [actor.add.remote() for actor in homes[victim]], []
+        waiting, late_ms = [actor.add.remote() for actor in by_worker[victim]], []
         while waiting:
             ready, waiting = zray.wait(waiting, timeout=measuring.WAIT_S)
             assert zray.get(ready) == [CALLS + 1]
@@ -100,7 +100,6 @@ def _came_back(count: int, options: dict[str, int]) -> tuple[int, int, list[floa
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     back = Curve(
         "back",
         "Actors of a killed worker that have answered",
@@ -109,9 +108,13 @@ def measure(bench: Bench) -> list[Curve]:
         plotted=("actors",),
         unit="actors",
         is_log=False,
-        note="The start of a worker is in it.",
+        note="The time includes the start of a worker.",
     )
-    again = Curve("again", "What it takes", note="Calls a second: of all actors, before the kill.")
+    again = Curve(
+        "again",
+        "Recovery with and without checkpoints",
+        note="The call rate is that of all actors before the kill.",
+    )
     count = 200 if bench.quick else 2000
     for name, options in WAYS.items():
         recovered, ran, late_ms, per_s = _came_back(count, options)
@@ -123,6 +126,6 @@ def measure(bench: Bench) -> list[Curve]:
             )
         again.add(
             {"checkpoints": name, "actors": count, "recovered": recovered},
-            {"calls run again": ran, "all back ms": late_ms[-1], "calls/s": per_s},
+            {"calls replayed": ran, "all recovered ms": late_ms[-1], "calls/s": per_s},
         )
     return [again, back]

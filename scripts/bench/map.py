@@ -1,8 +1,4 @@
-"""map: 1 to 4 million items, every one a task with its own ref.
-
-What    Time per item of zray.get(f.map(items)), of making all refs, and the driver's memory.
-Never   measures waiting tasks: see queued.py.
-"""
+"""Map: the time and memory per item of f.map(), for up to 4 million items."""
 
 from __future__ import annotations
 
@@ -17,17 +13,15 @@ from scripts.bench.limits import Pipeline
 from scripts.bench.queued import MAP_CHUNK
 
 MEASURABLE = 100_000
-"""The memory of fewer items hides in pages that a process has anyway."""
+"""With fewer items, the memory fits into pages that the process already has."""
 
-TITLE = "map"
-ABOUT = """`f.map(items)` submits a task for each item; up to 2048 items are one message and one
-queue entry, and refs are made when somebody looks at them. The limit is a bare pipeline that
-pickles lists of 2048 numbers, runs the function over them in two processes and unpickles the
-values."""
+TITLE = "Map"
+ABOUT = """`f.map(items)` submits one task for each item. Up to 2,048 items share one message and
+one queue entry, and references are created on demand. The baseline is a bare pipeline that pickles
+lists of 2,048 numbers and maps the function over them in two processes."""
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     curve = Curve(
         "items",
         "Items of one map",
@@ -35,9 +29,10 @@ def measure(bench: Bench) -> list[Curve]:
         per_unit=("µs per item", "driver B per item"),
         plotted=("µs per item", "raw µs per item", "µs per ref looked at"),
         unit="µs per item, from 1 000 items",
-        note="Driver B: bytes of the driver's own memory per item while the sequence "
-        "is alive and its values are dropped. Ref: making the refs of up to 100 000 "
-        "items after that.",
+        note=(
+            "Driver B: the driver's private memory per item while the sequence is alive and"
+            " its values are dropped. Ref: the cost of then creating up to 100,000 references."
+        ),
     )
     with started_node(bench), Pipeline(bench.folder, "map") as pipeline:
         for count in bench.sizes(1, 100, 10_000, 100_000, 1_000_000, 4_000_000, quick=100_000):

@@ -1,8 +1,4 @@
-"""Clocks and scales: how long something takes, and how much memory a process has.
-
-What    Percentiles, loops by count and by duration, and the memory that /proc tells of.
-Never   imports zray.
-"""
+"""Timing loops, percentiles and memory measurements. This module must not import zray."""
 
 from __future__ import annotations
 
@@ -13,11 +9,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 WAIT_S = 120.0
-"""Whatever a benchmark waits for is there by then, or the benchmark has failed."""
+"""The timeout of every wait in a benchmark."""
 
 
 class Latency(NamedTuple):
-    """Percentiles of many operations, each timed, and how many there were in a second."""
+    """The latency percentiles and the rate of an operation."""
 
     p50_us: float
     p99_us: float
@@ -43,7 +39,7 @@ def elapsed_s(operation: Callable[[], Any]) -> float:
 
 
 def for_seconds(operation: Callable[[], Any], seconds: float) -> tuple[list[float], float]:
-    """Call for ``seconds``; returns the seconds of each call, and of all."""
+    """Repeat a call for ``seconds``. Return the duration of each call, and the total."""
     samples: list[float] = []
     clock, append = time.perf_counter, samples.append
     started = now = clock()
@@ -56,7 +52,7 @@ def for_seconds(operation: Callable[[], Any], seconds: float) -> tuple[list[floa
 
 
 def latency(operation: Callable[[], Any], seconds: float) -> Latency:
-    """Measure calls one after the other for ``seconds``, after a tenth of it to warm up."""
+    """Measure sequential calls for ``seconds``, after a warm-up of a tenth of that."""
     for_seconds(operation, seconds / 10)
     samples, total_s = for_seconds(operation, seconds)
     return summary(samples, total_s)
@@ -71,9 +67,9 @@ def median_s(operation: Callable[[], Any], *, budget_s: float, at_least: int = 3
     """Return the median seconds of a call, from as many calls as the budget allows.
 
     Args:
-        operation: what to call; the first call warms up and does not count.
-        budget_s: seconds for all calls, stretched where ``at_least`` calls take longer.
-        at_least: calls that count, whatever they take.
+        operation: the function to time. The first call is a warm-up.
+        budget_s: the time for all calls, unless ``at_least`` calls take longer.
+        at_least: the minimum number of samples.
     """
     operation()
     samples: list[float] = []
@@ -84,9 +80,9 @@ def median_s(operation: Callable[[], Any], *, budget_s: float, at_least: int = 3
 
 
 def wait_until(condition: Callable[[], bool], what: str) -> None:
-    """Poll until the condition holds; raises TimeoutError that names ``what`` after WAIT_S.
+    """Poll until the condition holds. Raise a TimeoutError that names ``what`` after WAIT_S.
 
-    The longer it takes, the rarer the looks: each costs the node what it has in hand.
+    The polling backs off, because each poll may be expensive for a loaded node.
     """
     started = time.monotonic()
     while not condition():
@@ -97,13 +93,13 @@ def wait_until(condition: Callable[[], bool], what: str) -> None:
 
 
 def anonymous_bytes(pid: int | str = "self") -> int:
-    """Return the memory that a process has allocated for itself: neither files nor shared."""
+    """Return a process's private memory, without mapped files and shared memory."""
     gc.collect()
     return _kibibytes(Path(f"/proc/{pid}/status"), "RssAnon:") * 1024
 
 
 def proportional_bytes(pid: int) -> int:
-    """Return what a process costs: its own pages, and its share of those that others have too."""
+    """Return a process's PSS: its private pages plus its share of the shared ones."""
     return _kibibytes(Path(f"/proc/{pid}/smaps_rollup"), "Pss:") * 1024
 
 

@@ -1,7 +1,6 @@
-"""Payloads: values from nothing to 1 GiB, put, got, passed and returned.
+"""Payloads: put, get, arguments and results from 0 bytes to 1 GiB.
 
-What    Microseconds and GB/s of put, get, an argument and a result, next to np.copyto.
-Never   takes more than half of the free memory: sizes beyond it are left out.
+Sizes that would need more than half of the free memory are skipped.
 """
 
 from __future__ import annotations
@@ -18,25 +17,23 @@ from scripts.bench.bench_node import Bench, started_node
 from scripts.bench.curve import Curve
 
 TITLE = "Payloads"
-ABOUT = """Values up to 64 KiB travel inside messages. Larger ones are written once into shared
-memory and read where they lie: `get` of an array costs the same at any size, and everything that
-writes one costs a copy. The limit is np.copyto between two arrays whose pages are there
-already."""
+ABOUT = """Values up to 64 KiB travel inside messages. A larger value is written to shared memory
+once and read in place, so `get` of an array costs the same at any size, and each write costs one
+copy. The baseline is np.copyto between two arrays whose pages are resident."""
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 COPIES = 7
-"""The array, a copy's target, and what the store and a worker may hold of it at once."""
+"""The most copies of an array that exist at once in the driver, the store and a worker."""
 _made: dict[int, Any] = {}
 
 
 @zray.remote
 def length(array: Any) -> int:
-    """Return the length of an argument."""
     return len(array)
 
 
 @zray.remote
 def array_of(size_bytes: int) -> Any:
-    """Return an array; a worker makes it once, so that the next time only returning it counts."""
+    """Return a cached array, so that only the cost of returning it is measured."""
     if size_bytes not in _made:
         _made.clear()
         _made[size_bytes] = np.ones(size_bytes, np.uint8)
@@ -44,7 +41,6 @@ def array_of(size_bytes: int) -> Any:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     free = psutil.virtual_memory().available
     sizes = [
         size
@@ -57,34 +53,36 @@ def measure(bench: Bench) -> list[Curve]:
         "us",
         "Time of one operation",
         size="bytes",
-        note="Microseconds. The get is that "
-        "of the process that put the value; it copies nothing above 64 KiB.",
+        note=(
+            "Times are in microseconds. The process that put the value also gets it, without a"
+            " copy above 64 KiB."
+        ),
     )
     rates = Curve(
         "gb-s",
-        "Bytes in a second",
+        "Throughput",
         size="bytes",
         plotted=("put GB/s", "argument GB/s", "result GB/s", "raw copy GB/s"),
         unit="GB/s",
-        note="Ratio: put to np.copyto of the same size in the same run.",
+        note="The ratio compares put with np.copyto of the same size.",
     )
     with started_node(bench):
         for size in sizes:
             budget_s = bench.seconds(0.4)
             copy_s = limits.copy_s(size, budget_s)
-            found = _operations(size, budget_s)
+            costs = _operations(size, budget_s)
             times.add(
                 {"bytes": size},
-                {f"{name} µs": cost * 1e6 for name, cost in found.items()},
+                {f"{name} µs": cost * 1e6 for name, cost in costs.items()},
                 {"raw copy µs": copy_s * 1e6},
             )
             if size < 60 * KIB:
                 continue
-            per_s = {name: size / cost / 1e9 for name, cost in found.items() if name != "get"}
+            per_s = {name: size / cost / 1e9 for name, cost in costs.items() if name != "get"}
             rates.add(
                 {"bytes": size},
                 {f"{name} GB/s": rate for name, rate in per_s.items()},
-                {"raw copy GB/s": size / copy_s / 1e9, "ratio": copy_s / found["put"]},
+                {"raw copy GB/s": size / copy_s / 1e9, "ratio": copy_s / costs["put"]},
             )
     return [times, rates]
 

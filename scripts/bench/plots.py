@@ -1,7 +1,6 @@
-"""The pictures of the report: cost of one unit of work over the size.
+"""Plots the unit cost over the size, one PNG file for each benchmark.
 
-What    One png per question with a panel per curve: a flat line is a cost that grows as the work.
-Never   opens a window; needs matplotlib, which the extra "demo" brings.
+It needs matplotlib, which the extra "demo" installs.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ PANELS_MAX = 3
 PANEL_INCHES = (4.4, 3.3)
 
 
-def draw(question: str, curves: list[Curve], folder: Path) -> Path | None:
-    """Draw the curves that have something to plot; returns the file, None where none has."""
-    # Imported here: matplotlib costs half a second, and most runs draw nothing.
+def draw(benchmark: str, curves: list[Curve], folder: Path) -> Path | None:
+    """Plot the curves and return the file, or None if there is nothing to plot."""
+    # matplotlib takes half a second to import, and most runs plot nothing.
     from matplotlib.figure import Figure
 
     drawn = [curve for curve in curves if curve.plotted and len(curve.rows) > 1][:PANELS_MAX]
@@ -30,13 +29,13 @@ def draw(question: str, curves: list[Curve], folder: Path) -> Path | None:
     for panel, curve in zip(figure.subplots(1, len(drawn), squeeze=False)[0], drawn, strict=True):
         _panel(panel, curve)
     folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"{question.replace('_', '-')}.png"
+    path = folder / f"{benchmark.replace('_', '-')}.png"
     figure.savefig(path, dpi=90, metadata={"Software": None})
     return path
 
 
 def _panel(axes: Any, curve: Curve) -> None:
-    """Draw one line for each group and column; groups by colour, or columns where one group."""
+    """Draw one line for each group and column. Colours mark the groups, if there are several."""
     lines = list(curve.lines())
     grouped = len(lines) > 1
     tops = []
@@ -86,6 +85,6 @@ def _points(curve: Curve, rows: list[Row], column: str) -> list[tuple[float, flo
 
 
 def _same_raw(lines: list[tuple[str, list[Row]]], column: str) -> bool:
-    """Return whether a raw limit is the same for every group, so that one line says it."""
+    """Return whether all groups have the same baseline, so that one line is enough."""
     first = [row.get(column) for row in lines[0][1]]
     return all([row.get(column) for row in rows] == first for _, rows in lines)

@@ -1,8 +1,7 @@
-"""Programs: rollouts, a parameter server, a tree and a line of actors, beside their own work.
+"""Programs: rollouts, a parameter server, a tree reduction and an actor pipeline.
 
-What    Each runs as people write it, with steps that compute for a millisecond, and again with
-        steps that return at once: what is left then is zray and the copies.
-Never   measures one kind of call by itself: see variations.py. Has a shuffle: see shuffle.py.
+Each program runs once with steps that compute for a millisecond, and once with empty steps, which
+leaves only zray's overhead.
 """
 
 from __future__ import annotations
@@ -20,20 +19,20 @@ from scripts.bench.bench_node import NUM_CPUS, Bench, idle_workers
 from scripts.bench.curve import Curve
 
 TITLE = "Programs"
-ABOUT = """What people write with tasks and actors, on two CPUs. Each step computes for 1 ms.
-The ideal is that both CPUs do nothing else, and so it has no time for the program that submits the
-steps, or for moving their arrays."""
+ABOUT = """These are typical programs with tasks and actors, on two CPUs. Each step computes for 1
+ms. The ideal assumes that both CPUs do nothing else, so it allows no time for the driver or for
+moving arrays."""
 
 STEP_S = 0.001
 STEPS = 600
 UNDER_WAY = 8
-"""Rollouts at a time."""
+"""The number of concurrent rollouts."""
 LEARNS_AFTER = 16
-"""So many rollouts take the same weights."""
+"""The number of rollouts that use the same weights."""
 
 
 def _compute(seconds: float) -> None:
-    """Use so much CPU time: whoever takes the CPU meanwhile makes it last longer."""
+    """Use ``seconds`` of CPU time."""
     end = time.thread_time() + seconds
     while time.thread_time() < end:
         continue
@@ -48,17 +47,15 @@ def rollout(weights: Any, seconds: float) -> dict[str, Any]:
 
 @zray.remote
 def merge(left: Any, right: Any, seconds: float) -> Any:
-    """Return the sum of two arrays."""
     _compute(seconds)
     return left + right
 
 
 @zray.remote
 class Stage:
-    """One of a line, a worker of a parameter server, that server, or a learner."""
+    """A pipeline stage, a parameter server, one of its workers, or a learner."""
 
     def work(self, array: Any, seconds: float) -> Any:
-        """Return another array like this one."""
         _compute(seconds)
         return array * 0.5
 
@@ -124,12 +121,7 @@ def _line(actors: list[Any], steps: int, seconds: float) -> None:
 
 
 class Program(NamedTuple):
-    """One of them.
-
-    Args:
-        what: in words.
-        run: takes so many steps of so many seconds.
-    """
+    """A named program. ``run`` takes the number of steps and the seconds per step."""
 
     what: str
     run: Callable[[int, float], None]
@@ -139,19 +131,23 @@ def _programs() -> Iterator[Program]:
     stage: Any = Stage.options(num_cpus=0)
     actors = [stage.remote() for _ in range(1 + NUM_CPUS)]
     yield Program("rollouts with wait, new weights of 40 kB", partial(_rollouts, 5000))
-    yield Program("the same, of 800 kB", partial(_rollouts, 100_000))
+    yield Program("rollouts with wait, new weights of 800 kB", partial(_rollouts, 100_000))
     yield Program("rounds of eight rollouts, new weights of 40 kB", _rounds)
-    yield Program("the same, with an actor that makes them", partial(_with_learner, actors[0]))
+    yield Program(
+        "rounds of eight rollouts, with a learner actor", partial(_with_learner, actors[0])
+    )
     yield Program("parameter server, two workers, 80 kB", partial(_parameter_server, actors))
     yield Program("tree that sums arrays of 8 kB", _tree)
-    yield Program("line of three actors, arrays of 8 kB", partial(_line, actors))
+    yield Program("pipeline of three actors, arrays of 8 kB", partial(_line, actors))
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     steps = STEPS // 10 if bench.quick else STEPS
-    note = "Ratio: to the ideal. Empty: steps that do not compute. Each is the median of some runs."
-    curve = Curve("programs", "A step of a millisecond", note=note)
+    note = (
+        "Medians of several runs. The ratio is to the ideal. Empty: the same program with"
+        " steps that do not compute."
+    )
+    curve = Curve("programs", "Steps of one millisecond", note=note)
     ideal_us = STEP_S * 1e6 / NUM_CPUS
     with zray.init("local", num_cpus=NUM_CPUS, log_to_driver=False):
         measuring.wait_until(lambda: idle_workers() >= NUM_CPUS, "the first workers")

@@ -1,8 +1,4 @@
-"""Queued tasks: up to a million wait at once, by .remote() and by .map().
-
-What    Submit rate, drain rate, and the memory of a queued task at the driver and at the node.
-Never   lets a task begin before all are queued: two tasks hold both CPUs behind a gate.
-"""
+"""Queued tasks: the time and memory per task with up to a million in the queue."""
 
 from __future__ import annotations
 
@@ -27,22 +23,21 @@ from scripts.bench.limits import Pipeline
 from zray.protocol.limits import WORKER_BACKLOG_TASKS_MAX
 
 TITLE = "Queued tasks"
-ABOUT = """Two tasks hold both CPUs while more and more tasks are submitted; the gate opens when
-the node has queued them all. The limit is a bare pipeline without a router: pickle, a batch in a
-message to one of two processes, unpickle, call, pickle, back."""
+ABOUT = """Two tasks block both CPUs until the node has queued all the others. The baseline is a
+bare pipeline without a router, which sends pickled batches to two processes and receives their
+pickled results."""
 MAP_CHUNK = 2048
 
 
 @zray.remote
 def hold(entered: str, gate: str) -> None:
-    """Keep a CPU until the gate is open."""
+    """Occupy a CPU until the gate file exists."""
     Path(entered).touch()
     while not Path(gate).exists():
         time.sleep(0.005)
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     curve = Curve(
         "queued",
         "Tasks queued at once",
@@ -51,10 +46,11 @@ def measure(bench: Bench) -> list[Curve]:
         per_unit=("submit µs", "drain µs", "driver B", "node B"),
         plotted=("submit µs", "drain µs", "raw µs"),
         unit="µs per task",
-        note="Submit: until the node has queued the last. Drain: until the last value is "
-        "with the driver. B: bytes of the process's own memory per queued task, "
-        "its ref, number and arguments included. Node MB after: what the node keeps when "
-        "all tasks have run and all refs are dropped.",
+        note=(
+            "Submit: until the node has queued the last task. Drain: until the driver has the"
+            " last value. B: private memory per queued task. Node MB after: the memory that"
+            " the node retains after all references are dropped."
+        ),
     )
     by: dict[str, Callable[[int], Any]] = {
         ".remote()": lambda count: [echo.remote(item) for item in range(count)],
@@ -88,11 +84,11 @@ def _queue(submit: Callable[[int], Any], count: int, node: int, folder: Path) ->
     node_bytes = measuring.anonymous_bytes(node) - node_before
     gate.touch()
     drained_s, values = _timed(lambda: zray.get(refs))
-    assert values == list(range(count)), "a queued task has another's value"
+    assert values == list(range(count)), "a queued task returned the wrong value"
     zray.get(holders)
     del values, holders
     refs = None
-    zray.nodes()  # Behind all releases: the node has dropped its part when it answers.
+    zray.nodes()  # This request follows all releases, so the node has freed its part.
     left = measuring.anonymous_bytes(node) - node_before
     return {
         "submit µs": submitted_s * 1e6 / count,
@@ -105,8 +101,8 @@ def _queue(submit: Callable[[int], Any], count: int, node: int, folder: Path) ->
 
 def _until_queued(submit: Callable[[int], Any], count: int) -> Any:
     refs = submit(count)
-    # The gate tasks' workers were given some to run next; counting those as well costs the node
-    # more, so it is done once the others are there.
+    # Some tasks are already prefetched by the workers. Counting those is expensive for the node, so
+    # first wait for the others.
     at_workers = NUM_CPUS * WORKER_BACKLOG_TASKS_MAX
     measuring.wait_until(lambda: queued_tasks() >= count - at_workers, f"{count} queued tasks")
     measuring.wait_until(lambda: tasks_at_node() >= count, f"{count} tasks at the node")

@@ -1,9 +1,4 @@
-"""Recovery: how late a result is when kill -9 hits the worker that was making it.
-
-What    A task that waits in the node's queue, one on a lease, and a call of an actor that restarts:
-        from the kill to the result of the second try.
-Never   measures the work itself: the second try returns at once.
-"""
+"""Recovery: the delay of a result after its worker is killed with SIGKILL."""
 
 from __future__ import annotations
 
@@ -20,16 +15,16 @@ from scripts.bench.bench_node import NUM_CPUS, Bench, idle_workers, started_node
 from scripts.bench.curve import Curve
 
 TITLE = "Recovery"
-ABOUT = """A process dies, its sockets close, and the node learns of it from the end of its
-stream; nothing waits for a time-out. The task then runs in another worker, and an actor is made
-again in a new one. The limit is a bare fork that makes a ZeroMQ socket and gets one answer."""
+ABOUT = """When a worker dies, its sockets close, so the node notices without a timeout. The task is
+retried in another worker, and an actor restarts in a new one. The baseline is a bare fork that
+creates a ZeroMQ socket and gets one reply."""
 
 
 def _mortals() -> tuple[Any, Any]:
-    """Return a task and an actor that die in their first try, and tell in the second when.
+    """Return a task and an actor that die on the first attempt and return the time of death.
 
-    They are local to travel by value: by name, the second try would import this module first, and
-    what it imports, in a new worker. That is 30 ms of a benchmark's own making.
+    They are local definitions, so they are pickled by value. Otherwise the retry would first import
+    this module in a new worker, which adds 30 ms.
     """
 
     def die_once(mark: str) -> float:
@@ -48,12 +43,14 @@ def _mortals() -> tuple[Any, Any]:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     curve = Curve(
         "killed",
         "Results of killed workers",
-        note="From the kill to the value at the driver, on an idle node. “Leased”: the driver has "
-        "worked synchronously before, so its task went straight to the worker.",
+        note=(
+            "The time from the kill until the driver has the value, on an idle node. A leased"
+            " task goes straight to a worker, because the driver has been submitting"
+            " synchronously."
+        ),
     )
     times = 3 if bench.quick else 15
     raw_ms = limits.forks_s(bench.folder, 5, nested=True) * 1e3 / 5
@@ -67,12 +64,12 @@ def measure(bench: Bench) -> list[Curve]:
                 zray.get(die_once.remote(str(there)))
             return die_once.remote(mark)
 
-        ways: dict[str, Callable[[str], Any]] = {
+        variants: dict[str, Callable[[str], Any]] = {
             "task, queued": die_once.remote,
             "task, leased": leased,
             "actor call, with a restart": mortal.die_once.remote,
         }
-        for name, call in ways.items():
+        for name, call in variants.items():
             late_ms = sorted(_late_ms(bench.folder, call) for _ in range(times))
             median = measuring.median(late_ms)
             curve.add(

@@ -1,9 +1,4 @@
-"""Recursion: tasks that wait for tasks that wait, 200 deep on two CPUs.
-
-What    Time and memory of a level, with workers that must be forked and with workers that are
-        there; and a binary tree, where each task waits for two.
-Never   limits the depth: a task that waits lends its CPU out, and the node forks another worker.
-"""
+"""Recursion: nested tasks that wait for each other, 200 levels deep on two CPUs."""
 
 from __future__ import annotations
 
@@ -14,44 +9,44 @@ from scripts.bench.curve import Curve
 from scripts.bench.limits import Echo
 
 TITLE = "Deep recursion"
-ABOUT = """A task that waits in `get` lends its CPU to others, so nested tasks need no more CPUs
-than one, at any depth; but each level holds a worker process until the levels below have
-answered. The limit of the first run is a chain of forked processes, each of which makes a ZeroMQ
-socket and gets one answer; the limit of the second is a bare round trip."""
+ABOUT = """A task that blocks in `get` releases its CPU, so nested tasks need only one CPU at any
+depth. Each level does occupy a worker process until the levels below it return. The baseline for a
+cold run is a chain of forks, each of which creates a ZeroMQ socket and gets one reply. The baseline
+for a warm run is a bare round trip."""
 
 
 @zray.remote
 def nested(depth: int) -> int:
-    """Wait for a task one level deeper; returns how many levels there were."""
+    """Return the number of levels below this task."""
     return 0 if depth == 0 else 1 + int(zray.get(nested.remote(depth - 1)))
 
 
 @zray.remote
 def tree(depth: int) -> int:
-    """Wait for two tasks one level deeper; returns how many tasks there were."""
+    """Return the number of tasks in this subtree."""
     if depth == 0:
         return 1
     return 1 + sum(zray.get([tree.remote(depth - 1), tree.remote(depth - 1)]))
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     return [_chain(bench), _tree(bench)]
 
 
 def _chain(bench: Bench) -> Curve:
     curve = Curve(
         "chain",
-        "A chain of tasks, each waits for the next",
+        "A chain of nested tasks",
         size="depth",
         per_unit=("cold ms per level", "warm ms per level", "PSS MB per level"),
         plotted=("cold ms per level", "raw fork ms", "warm ms per level"),
         unit="ms per level",
-        note="Cold: a new node, workers are forked on the way down. Warm: the same again, "
-        "with the workers of the first run.",
+        note=(
+            "Cold: a new node forks a worker at each level. Warm: a second run reuses those"
+            " workers."
+        ),
         reasons={
-            "warm ms per level": "as many processes have one turn each, and find the caches of the "
-            "CPUs cold"
+            "warm ms per level": "each process runs only once, so it finds the CPU caches cold"
         },
     )
     with Echo(bench.folder) as echoing:
@@ -90,7 +85,7 @@ def _levels_ms(depth: int) -> float:
 
 
 def _memory(node: int) -> tuple[int, int, int]:
-    """Return the number of workers, their PSS in bytes, and the node's own bytes."""
+    """Return the number of workers, their total PSS, and the node's private memory."""
     pids = worker_pids()
     return (
         len(pids),
@@ -102,12 +97,12 @@ def _memory(node: int) -> tuple[int, int, int]:
 def _tree(bench: Bench) -> Curve:
     curve = Curve(
         "tree",
-        "A binary tree of tasks, each waits for two",
+        "A binary tree of nested tasks",
         size="tasks",
         per_unit=("cold ms per task", "warm ms per task"),
         plotted=("cold ms per task", "raw fork ms", "warm ms per task"),
         unit="ms per task",
-        note="All inner tasks may wait at the same time, and then each holds a worker.",
+        note="All inner tasks may wait at the same time, each in a worker of its own.",
     )
     for depth in bench.sizes(1, 3, 5, 7, quick=3):
         count = 2 ** (depth + 1) - 1

@@ -1,9 +1,4 @@
-"""Refs: 1 000 to 100 000 of them alive, and what each costs.
-
-What    Time to make, get and drop a ref, and the memory of the driver and the node per ref: of
-        put() values, of task results, and of refs that have escaped into another object.
-Never   measures large values: see payload.py.
-"""
+"""References: the time and memory per reference, with up to 100,000 alive."""
 
 from __future__ import annotations
 
@@ -24,29 +19,32 @@ from scripts.bench.limits import BATCH, Pipeline
 
 ONE_BY_ONE = "wait(one) in a loop"
 MEASURABLE = 10_000
-"""The memory of fewer refs hides in pages that a process has anyway."""
+"""With fewer references, the memory fits into pages that the process already has."""
 
-TITLE = "Refs alive"
-ABOUT = """A ref is an object of the driver and, as long as nobody else knows it, nothing at the
-node. A ref that escapes, because it was pickled into an argument or into another object, is
-counted by the node. The limit is a value pickled into a dict and unpickled from it."""
+TITLE = "Live references"
+ABOUT = """A reference costs the node nothing while only its owner knows it. The node counts a
+reference after it escapes into an argument or another object. The baseline pickles each value into
+a dict and unpickles it again."""
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     curve = Curve(
         "alive",
-        "Refs alive at the same time",
+        "Live references",
         size="refs",
         group="refs of",
         per_unit=("make µs", "get µs", "drop µs", "driver B", "node B"),
         plotted=("make µs", "get µs", "drop µs", "raw µs"),
         unit="µs per ref",
-        note="B: bytes of the process's own memory per ref, value included. Drop: until "
-        "the node has answered a question that was asked after it.",
+        note=(
+            "B: private memory per reference, including the value. Drop: until the node has"
+            " processed the releases."
+        ),
         reasons={
-            "tasks, driver B": "the smaller number finds memory that the driver has left from "
-            "before; in processes of their own both take 400 B"
+            "tasks, driver B": (
+                "the smaller run reuses memory that the driver has already allocated; in fresh"
+                " processes both take 400 B"
+            )
         },
     )
     kinds: dict[str, Callable[[int], list[Any]]] = {
@@ -56,7 +54,7 @@ def measure(bench: Bench) -> list[Curve]:
     }
     for kind, make in kinds.items():
         for count in bench.sizes(1_000, 10_000, 100_000, quick=1_000):
-            # A node and a driver each time: memory that an earlier size gave back hides a later's.
+            # Use a new node each time, because memory freed by one size would hide the next one's.
             with started_node(bench) as node:
                 _alive(make, 200, node)
                 row = _alive(make, count, node)
@@ -72,18 +70,17 @@ def measure(bench: Bench) -> list[Curve]:
 def _waiting(bench: Bench) -> Curve:
     curve = Curve(
         "waiting",
-        "Waiting for many refs, by the way of waiting",
+        "Ways of waiting for many references",
         size="refs",
         group="by",
         per_unit=("µs per ref",),
         plotted=("µs per ref", "raw µs"),
         unit="µs per ref, submit to value",
-        note="Asynchronous tasks (calls of one actor where it says so), submitted at once, then "
-        "waited for. The raw limit is a bare pipeline of batches.",
-        reasons={
-            f"{ONE_BY_ONE}, µs per ref": "each wait is given all refs that are left, and looks at "
-            "them"
-        },
+        note=(
+            "The tasks or actor calls are submitted at once and then awaited. The baseline is"
+            " a bare pipeline of batches."
+        ),
+        reasons={f"{ONE_BY_ONE}, µs per ref": "each wait() scans all remaining references"},
     )
     with started_node(bench), Pipeline(bench.folder, "tasks") as pipeline:
         pipeline.run_s(5000, BATCH)
@@ -91,7 +88,7 @@ def _waiting(bench: Bench) -> Curve:
         for name, wait in _ways(counter).items():
             for count in bench.sizes(100, 1_000, 10_000, quick=1_000):
                 if name == ONE_BY_ONE and count > 1_000:
-                    continue  # Each call looks at all refs that are left: quadratic by its nature.
+                    continue  # This is inherently quadratic.
                 each_s = measuring.median_s(
                     partial(wait, count), budget_s=bench.seconds(0.4), at_least=1
                 )
@@ -110,7 +107,7 @@ def _waiting(bench: Bench) -> Curve:
 
 
 def _ways(counter: Any) -> dict[str, Callable[[int], Any]]:
-    """Return ways to submit n calls and to wait for all of their values."""
+    """Return functions that submit n calls and wait for their values."""
 
     def tasks(count: int) -> list[Any]:
         return [echo.remote(item) for item in range(count)]
@@ -131,7 +128,7 @@ def _ways(counter: Any) -> dict[str, Callable[[int], Any]]:
         ONE_BY_ONE: one_by_one,
         "as_completed": lambda count: list(zray.util.as_completed(tasks(count))),
         "asyncio.gather": lambda count: asyncio.run(gather(tasks(count))),
-        "gather of an actor's": lambda count: asyncio.run(
+        "gather of actor calls": lambda count: asyncio.run(
             gather([counter.add.remote() for _ in range(count)])
         ),
     }
@@ -144,7 +141,7 @@ def _results(count: int) -> list[Any]:
 
 
 def _escaped(refs: list[Any]) -> list[Any]:
-    """Return refs that the node counts: they lie in an object, which comes last."""
+    """Make the node count these references, by storing them in one more object."""
     return [*refs, zray.put(refs)]
 
 
@@ -154,20 +151,20 @@ def _alive(make: Callable[[int], list[Any]], count: int, node: int) -> Row:
     started = clock()
     refs = make(count)
     zray.nodes()
-    made = clock()
+    created = clock()
     driver_bytes = measuring.anonymous_bytes() - driver_before
     node_bytes = measuring.anonymous_bytes(node) - node_before
     began = clock()
     values = zray.get(refs[:count])
     got = clock()
-    assert values == list(range(count)), "a ref has another's value"
+    assert values == list(range(count)), "a reference has the wrong value"
     del values
     dropping = clock()
     del refs
-    zray.nodes()  # Behind all releases: the answer says that the node has dropped them too.
+    zray.nodes()  # The reply shows that the node has processed all earlier releases.
     dropped = clock()
     return {
-        "make µs": (made - started) * 1e6 / count,
+        "make µs": (created - started) * 1e6 / count,
         "get µs": (got - began) * 1e6 / count,
         "drop µs": (dropped - dropping) * 1e6 / count,
         "driver B": driver_bytes / count if count >= MEASURABLE else None,

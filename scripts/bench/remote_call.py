@@ -1,9 +1,4 @@
-"""Remote call: what does it cost to call an actor on another node?
-
-What    One call at a time and calls in bursts, next to a raw ZeroMQ round trip over TCP taken in
-        turns with them; and the CPU time a call takes in each process that it passes.
-Never   measures more than two nodes.
-"""
+"""Remote calls: the latency, rate and CPU time of calls to an actor on another node."""
 
 from __future__ import annotations
 
@@ -23,18 +18,18 @@ from scripts.bench.limits import Echo
 from zray.testing import Cluster
 
 TITLE = "Calls of actors on other nodes"
-ABOUT = """A call goes from the caller over its node's stream, the link between the nodes and a
-stream of the other node to the actor, and its result goes the same way back. The limit is a bare
-DEALER and ROUTER over TCP between two processes, which is the link alone."""
+ABOUT = """A call passes from the caller to its node, over the link to the other node, and on to the
+actor. The result returns the same way. The baseline is a bare DEALER and ROUTER over TCP, which
+corresponds to the link alone."""
 TURNS = 16
-"""Times that ours and the raw round trip take turns: a busy moment falls on both."""
+"""zray and the baseline alternate this often, so that noise affects both alike."""
 BURST = 10_000
 HOPS_TURNS = 3
 
 
 @zray.remote(num_cpus=0, resources={"far": 1})
 class Remote(zray.Actor):
-    """An actor that does as little as one can, and says where."""
+    """An actor that does almost nothing."""
 
     def add(self) -> int:
         return 1
@@ -44,7 +39,7 @@ class Remote(zray.Actor):
 
 
 def _cpu_s(pids: list[int]) -> list[float]:
-    """Return the CPU seconds that each process has taken so far, all threads."""
+    """Return the CPU seconds that each process has used so far."""
     times = [psutil.Process(pid).cpu_times() for pid in pids]
     return [each.user + each.system for each in times]
 
@@ -69,9 +64,9 @@ def _row(keys: bool, seconds: float) -> Row:
             for place, (start, end) in enumerate(zip(before, _cpu_s(pids), strict=True)):
                 cpu_s[place] += end - start
             calls += len(samples)
-            found = measuring.summary(samples, total_s)
-            ours.append(found.p50_us)
-            p99.append(found.p99_us)
+            latency = measuring.summary(samples, total_s)
+            ours.append(latency.p50_us)
+            p99.append(latency.p99_us)
         driver, near_s, far_s, worker = [each / calls * 1e6 for each in cpu_s]
         return {
             "keys": "CURVE" if keys else "none",
@@ -94,12 +89,13 @@ def _burst_per_s(actor: Any) -> float:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     curve = Curve(
         "remote-call",
-        "An actor on another node, called from here",
-        note="Medians of turns, in which ours and the raw round trip follow each other; ratio of "
-        "the best: of the quickest turn of each. CPU time is that of a synchronous call.",
+        "Calls to an actor on another node",
+        note=(
+            "Medians of alternating runs. The ratio of the best compares the fastest run of"
+            " each. CPU times are per synchronous call."
+        ),
     )
     for keys in (False, True):
         curve.add(_row(keys, bench.seconds(8.0)))
@@ -107,12 +103,14 @@ def measure(bench: Bench) -> list[Curve]:
 
 
 def _bare_way() -> Curve:
-    """Return what four processes in a row take that do nothing but pass a message on."""
+    """Measure four bare processes that only relay a message."""
     curve = Curve(
         "remote-hops",
-        "The same way with nothing on it",
-        note="Caller, two nodes and actor as bare processes; nodes read their link themselves, or "
-        "have I/O threads of libzmq for it, as zray's have.",
+        "The same path without zray",
+        note=(
+            "The caller, both nodes and the actor are bare processes. The nodes read the link"
+            " directly or, as zray's do, through libzmq's I/O threads."
+        ),
     )
     program = [sys.executable, "-m", "scripts.bench.hops", str(HOPS_TURNS)]
     done = subprocess.run(program, stdout=subprocess.PIPE, check=True)

@@ -1,10 +1,4 @@
-"""Measures zray on this machine: one question, one process, a table or more.
-
-What    Runs each question in a fresh process with a time limit, prints its tables; --json for
-        programs, --plots and --report for docs/explanation/benchmarks.md, --readme for the few
-        numbers in README.md.
-Never   leaves a node or a folder behind, whatever became of the question.
-"""
+"""Runs the benchmarks, each in a new process with a time limit, and reports the results."""
 
 from __future__ import annotations
 
@@ -24,136 +18,124 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from scripts.bench import summary
-from scripts.bench.curve import Answer, Curve
-from scripts.bench.report import commit, machine, page, show
+from scripts.bench.curve import Curve, Result
+from scripts.bench.report import SUBJECTS, commit, machine, pages, show
 
 ROOT = Path(__file__).resolve().parents[2]
-QUESTIONS = (
-    *("calls", "variations", "programs", "recursion", "refs", "queued"),
-    *("fan_in", "payload", "store", "startup"),
-    *("recovery", "journals", "many_journals", "coming_and_going"),
-    *("stragglers", "map", "memory", "shuffle"),
-    *("links", "transfer", "gcs", "voters", "scaling"),
-    *("remote_call", "gateway", "three_nodes", "control_during_bulk"),
-    *("broadcast", "joining", "detection", "failover", "lineage_log", "endurance"),
-    *("embedding", "dashboard", "libraries", "collectives"),
-)
+BENCHMARKS = tuple(name for subject in SUBJECTS for name in subject.benchmarks)
 TIME_LIMIT_S = 180.0
-"""A question that has not answered by then hangs: the stacks of its process are shown. One that
-takes longer by its nature has a TIME_LIMIT_S of its own."""
+"""A benchmark that takes longer is considered hung. A module may set its own TIME_LIMIT_S."""
 
 
 def parsed(arguments: list[str]) -> argparse.Namespace:
-    """Return the command line; ends the program with exit code 2 where it is wrong."""
+    """Parse the command line. Exit with code 2 if it is invalid."""
     parser = argparse.ArgumentParser(
         prog="scripts/bench/run",
-        description="Measure zray on this machine, each question in a process of its own.",
-        epilog=f"questions:\n{_explained()}\n\n"
-        "Each table has the raw limit of the same run in it (bare ZeroMQ, np.copyto, a bare\n"
-        "fork) and the ratio to it. Below it, growth: what a unit of work costs at the largest\n"
-        "size over what it costs at a tenth of it. Close what else runs: on a busy machine the\n"
-        "numbers are those of the neighbours.",
+        description="Measure zray on this machine, each benchmark in a process of its own.",
+        epilog=f"benchmarks:\n{_explained()}\n\n"
+        "Each table includes a baseline from the same run (bare ZeroMQ, np.copyto, a bare fork)\n"
+        "and the ratio to it. Growth is the unit cost at the largest size, divided by that at\n"
+        "a tenth of the size. Run the benchmarks on an idle machine.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="a question; none: all of them")
-    parser.add_argument("--quick", action="store_true", help="small sizes, under a minute")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="benchmarks to run (default: all)")
+    parser.add_argument("--quick", action="store_true", help="use small sizes and short durations")
     parser.add_argument("--json", action="store_true", help="print JSON and nothing else")
-    parser.add_argument("--plots", type=Path, metavar="DIR", help="draw a png per question")
+    parser.add_argument("--plots", type=Path, metavar="DIR", help="draw a png per benchmark")
     parser.add_argument(
-        "--report", type=Path, metavar="FILE", help="write the page of the docs, and its data"
+        "--report", type=Path, metavar="FILE", help="write the manual's pages and their data"
     )
     parser.add_argument(
-        "--readme", action="store_true", help="write the few numbers that README.md repeats"
+        "--readme", action="store_true", help="write the headline figures into README.md"
     )
-    parser.add_argument("--answer", type=Path, help=argparse.SUPPRESS)
-    given = parser.parse_args(arguments)
-    for name in given.names:
-        if name not in QUESTIONS:
-            parser.error(f"there is no question {name!r}: {', '.join(QUESTIONS)}")
-    lacking = set(summary.questions_of_readme()).difference(given.names)
-    if given.readme and given.names and lacking:
-        parser.error(f"--readme needs these questions as well: {', '.join(sorted(lacking))}")
-    return given
+    parser.add_argument("--result", type=Path, help=argparse.SUPPRESS)
+    options = parser.parse_args(arguments)
+    for name in options.names:
+        if name not in BENCHMARKS:
+            parser.error(f"there is no benchmark {name!r}: {', '.join(BENCHMARKS)}")
+    lacking = set(summary.headline_benchmarks()).difference(options.names)
+    if options.readme and options.names and lacking:
+        parser.error(f"--readme needs these benchmarks as well: {', '.join(sorted(lacking))}")
+    return options
 
 
 def _explained() -> str:
-    """Return a line on each question: the first of its module."""
+    """Return one line for each benchmark, taken from its module's docstring."""
     lines = []
-    for name in QUESTIONS:
-        # Read, not imported: a question imports zray and numpy.
+    for name in BENCHMARKS:
+        # Parse the module, because importing it would load zray and numpy.
         source = Path(__file__).with_name(f"{name}.py").read_text(encoding="utf-8")
         head = (ast.get_docstring(ast.parse(source)) or "").splitlines()[0]
-        lines.append(f"  {name:<10} {head.partition(': ')[2]}")
+        lines.append(f"  {name:<20} {head.partition(': ')[2]}")
     return "\n".join(lines)
 
 
 def main(arguments: list[str]) -> int:
-    """Run the questions; returns the exit code: 1 where one failed."""
-    given = parsed(arguments)
-    # As Ctrl-C does: what is started is ended on the way out.
+    """Run the benchmarks, and return exit code 1 if any failed."""
+    options = parsed(arguments)
+    # Treat SIGTERM like Ctrl-C, so that child processes are cleaned up.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    if given.answer is not None:
-        return answer_here(given.names[0], given.answer, quick=given.quick)
-    answers = []
-    for name in given.names or QUESTIONS:
-        if not given.json:
+    if options.result is not None:
+        return run_here(options.names[0], options.result, quick=options.quick)
+    results = []
+    for name in options.names or BENCHMARKS:
+        if not options.json:
             print(f"── {name} …", file=sys.stderr, flush=True)
-        answers.append(asked(name, quick=given.quick))
-        if not given.json:
-            show(answers[-1])
+        results.append(run_isolated(name, quick=options.quick))
+        if not options.json:
+            show(results[-1])
     plots = {}
-    if given.plots is not None:
+    if options.plots is not None:
         from scripts.bench.plots import draw
 
-        drawn = {each.name: draw(each.name, each.curves, given.plots) for each in answers}
+        drawn = {each.name: draw(each.name, each.curves, options.plots) for each in results}
         plots = {name: path for name, path in drawn.items() if path is not None}
-    if given.report is not None:
-        data = given.report.with_suffix(".json")
-        data.write_text(json.dumps(plain(answers), indent=1) + "\n", encoding="utf-8")
-        beside = given.report.parent
-        text = page(
-            answers, root=ROOT, plots=plots, data=data.name, beside=beside, quick=given.quick
-        )
-        given.report.write_text(text, encoding="utf-8")
-    if given.readme:
-        write_readme(ROOT / "README.md", answers)
-    if given.json:
-        print(json.dumps(plain(answers), indent=2))
-    return 1 if any(answer.failure or answer.missed for answer in answers) else 0
+    if options.report is not None:
+        data = options.report.with_suffix(".json")
+        data.write_text(json.dumps(plain(results), indent=1) + "\n", encoding="utf-8")
+        texts = pages(results, root=ROOT, plots=plots, index=options.report, quick=options.quick)
+        for path, text in texts.items():
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(text, encoding="utf-8")
+    if options.readme:
+        write_readme(ROOT / "README.md", results)
+    if options.json:
+        print(json.dumps(plain(results), indent=2))
+    return 1 if any(result.failure or result.missed for result in results) else 0
 
 
-def write_readme(path: Path, answers: list[Answer]) -> None:
-    """Rewrite the numbers of a README with those of this run."""
-    source = f"On {machine()}, commit {commit(ROOT)}:"
-    lines = f"{source}\n\n{summary.table(answers, readme=True)}"
+def write_readme(path: Path, results: list[Result]) -> None:
+    """Replace the README's headline figures with those of this run."""
+    source = f"Measured on {machine()}:"
+    lines = f"{source}\n\n{summary.headlines(results)}"
     path.write_text(summary.rewritten(path.read_text(encoding="utf-8"), lines), encoding="utf-8")
 
 
-def plain(answers: list[Answer]) -> dict[str, object]:
-    """Return a whole run as plain types."""
+def plain(results: list[Result]) -> dict[str, object]:
+    """Return a whole run as JSON types."""
     return {
         "machine": machine(),
         "commit": commit(ROOT),
         "questions": {
-            answer.name: {
-                "seconds": round(answer.seconds, 1),
-                "failure": answer.failure,
-                "missed": answer.missed,
-                "curves": [curve.to_json() for curve in answer.curves],
+            result.name: {
+                "seconds": round(result.seconds, 1),
+                "failure": result.failure,
+                "missed": result.missed,
+                "curves": [curve.to_json() for curve in result.curves],
             }
-            for answer in answers
+            for result in results
         },
     }
 
 
-def asked(name: str, *, quick: bool) -> Answer:
-    """Answer one question in a process and a folder of its own."""
+def run_isolated(name: str, *, quick: bool) -> Result:
+    """Run one benchmark in its own process and directory."""
     module = importlib.import_module(f"scripts.bench.{name}")
-    answer = Answer(name, module.TITLE, module.ABOUT, [], 0.0)
+    result = Result(name, module.TITLE, module.ABOUT, [], 0.0)
     started = time.perf_counter()
     with _folder() as folder:
-        written = folder / "answer.json"
-        command = [sys.executable, "-m", "scripts.bench.run", name, "--answer", str(written)]
+        written = folder / "result.json"
+        command = [sys.executable, "-m", "scripts.bench.run", name, "--result", str(written)]
         process = subprocess.Popen(
             command + ["--quick"] * quick,
             cwd=ROOT,
@@ -165,25 +147,25 @@ def asked(name: str, *, quick: bool) -> Answer:
         )
         limit_s = getattr(module, "TIME_LIMIT_S", TIME_LIMIT_S)
         output, ended = _output_of(process, limit_s)
-        answer.seconds = time.perf_counter() - started
+        result.seconds = time.perf_counter() - started
         if process.returncode == 0 and written.exists():
-            answer.curves = [Curve.from_json(each) for each in json.loads(written.read_text())]
+            result.curves = [Curve.from_json(each) for each in json.loads(written.read_text())]
             if hasattr(module, "missed"):
-                answer.missed = module.missed(answer.curves)
+                result.missed = module.missed(result.curves)
         else:
-            answer.failure = f"{ended}\n{output[-6000:]}"
-    return answer
+            result.failure = f"{ended}\n{output[-6000:]}"
+    return result
 
 
 def _environment(folder: Path) -> dict[str, str]:
     environment = os.environ | {"ZRAY_TMPDIR": str(folder)}
-    # As an installed package has it: to compile all modules takes longer than a node to start.
+    # Allow cached bytecode, as in an installed package: compiling would dominate start-up.
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     return environment
 
 
 def _output_of(process: subprocess.Popen[str], limit_s: float) -> tuple[str, str]:
-    """Wait for the end; a process that hangs tells its stacks and is ended with its children."""
+    """Wait for the process. On a timeout, dump its stacks and kill its process group."""
     try:
         return process.communicate(timeout=limit_s)[0], f"exit code {process.returncode}"
     except KeyboardInterrupt:
@@ -196,12 +178,12 @@ def _output_of(process: subprocess.Popen[str], limit_s: float) -> tuple[str, str
         process.communicate(timeout=2.0)
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
-    return process.communicate()[0], f"no answer within {limit_s:.0f} s; its stacks:"
+    return process.communicate()[0], f"no result within {limit_s:.0f} s; its stacks:"
 
 
 @contextlib.contextmanager
 def _folder() -> Iterator[Path]:
-    """Yield a folder with a short path, since sockets lie in it; end the node in it after."""
+    """Yield a directory whose path is short enough for sockets, then stop its node."""
     folder = Path(tempfile.mkdtemp(prefix="zray-bench-"))
     try:
         yield folder
@@ -214,8 +196,8 @@ def _folder() -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def answer_here(name: str, written: Path, *, quick: bool) -> int:
-    """Be the process of one question: write its curves as JSON."""
+def run_here(name: str, written: Path, *, quick: bool) -> int:
+    """Run one benchmark in this process, and write its curves as JSON."""
     import faulthandler
 
     faulthandler.register(signal.SIGUSR1, all_threads=True)

@@ -1,10 +1,9 @@
-"""Scaling: do tasks a second grow with the nodes, and placement delay not, one to a thousand?
+"""Scaling: simulated throughput and placement delay from one node to a thousand.
 
-What    Runs tests/sim/cluster.py, which is the real scheduler on a virtual clock, for three ways to
-        place: bottom-up, at random, one central scheduler. What a decision takes is measured here
-        and now. As a question it stops at 100 nodes; by itself it goes on to a thousand, and
-        --report writes docs/explanation/scaling.md.
-Never   starts a node: a thousand of them are one process.
+It runs the real scheduler on a virtual clock (tests/sim/cluster.py), and compares bottom-up
+scheduling with random placement and a central scheduler. The cost of each decision is measured on
+this machine. Under scripts/bench/run it stops at 100 nodes. As a program it goes on to a thousand,
+and --report writes docs/explanation/scaling.md.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ from zray.protocol import frames, peer_messages
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 TITLE = "Scaling"
-ABOUT = """Every node of the simulation runs the scheduler, the load table, borrowing, lending and
-offering of a live node; clock, network and workers are virtual. What counts is that a node does as
-many tasks among a hundred others as among ten, and that a task does not wait longer for its place.
-The page [scaling](scaling.md) has the same for a thousand nodes, and what is simulated."""
+ABOUT = """Every simulated node runs the real scheduler, with spillback and work stealing, on a
+virtual clock, network and workers. A node's throughput and placement delay should be the same among
+a hundred nodes as among ten. [Scaling](../scaling.md) describes the simulation and extends it to a
+thousand nodes."""
 NODES = (1, 2, 10, 30, 100, 300, 1000)
 QUICK_NODES = (1, 2, 10, 30)
 CPUS = 4
@@ -45,7 +44,7 @@ COLOURS = {BOTTOM_UP: "#0072b2", RANDOM: "#e69f00", CENTRAL: "#d55e00"}
 
 @dataclass
 class Point:
-    """One simulation: the row of the table."""
+    """The result of one simulation."""
 
     way: str
     nodes: int
@@ -55,11 +54,11 @@ class Point:
     p99_ms: float
     moved: float
     decision_us: float
-    """Of a batch at the central scheduler, of a task elsewhere."""
+    """The decision time per batch for the central scheduler, and otherwise per task."""
 
 
 def central_us(nodes: int) -> float:
-    """Return the microseconds that placing one batch on so many nodes takes on this machine."""
+    """Return the microseconds needed to place one batch in a cluster of this size."""
     amounts = {CPU: RESOURCE_UNITS}
     table = LoadTable(bytes(8))
     table.published(
@@ -77,7 +76,7 @@ def central_us(nodes: int) -> float:
 
 
 def loaded(nodes: int) -> Scheduler:
-    """Return the scheduler of a node whose queue is long, among so many that are busy."""
+    """Return a scheduler with a long queue, in a cluster of busy nodes."""
     cpus = {CPU: CPUS * RESOURCE_UNITS}
     scheduler = Scheduler(ResourceSet(cpus), pool_size=0, node=(1).to_bytes(8, "big"))
     for number in range(2, nodes + 1):
@@ -90,7 +89,7 @@ def loaded(nodes: int) -> Scheduler:
 
 
 def look_us(nodes: int) -> float:
-    """Return the microseconds that a loaded node's look for room at so many nodes takes here."""
+    """Return the microseconds that a loaded node needs to search for a spillback target."""
     scheduler = loaded(nodes)
     scheduler.resources.acquire(scheduler.resources.total)
     scheduler.borrowing.seek(0.0)
@@ -102,7 +101,7 @@ def look_us(nodes: int) -> float:
 
 
 def loan_us() -> float:
-    """Return the microseconds that answering a request for a worker takes here: half are no."""
+    """Return the microseconds needed to answer a remote lease request. Half are refused."""
     cpus = {CPU: RESOURCE_UNITS}
     scheduler = Scheduler(ResourceSet(cpus), pool_size=1, node=(1).to_bytes(8, "big"))
     worker, other, number = b"worker00", (2).to_bytes(8, "big"), 0
@@ -121,7 +120,7 @@ def loan_us() -> float:
 
 
 def message_us() -> float:
-    """Return the microseconds that a node needs here to pack a message and to unpack it."""
+    """Return the microseconds needed to pack and unpack a message."""
     messages = 5_000
     begin = time.process_time()
     for number in range(messages):
@@ -132,19 +131,19 @@ def message_us() -> float:
 
 
 def costs_of(nodes: int, per_task_us: float) -> Costs:
-    """Return what deciding takes on this machine, among so many nodes."""
+    """Return this machine's decision costs for a cluster of this size."""
     return Costs(central_us(nodes), per_task_us, look_us(nodes), loan_us(), message_us())
 
 
 def local_us() -> float:
-    """Return the microseconds a task that a node's own scheduler takes on this machine."""
+    """Return the local scheduler's microseconds per task."""
     load = dataclasses.replace(LOAD, seconds=0.0)
     cluster = Cluster(1, BOTTOM_UP, load, cpus=CPUS)
     for _ in range(400):
         cluster.submit(cluster.nodes[0])
     begin = time.process_time()
     outcome = cluster.run()
-    # The workers and the clock of the simulation are in it: rather too much than too little.
+    # This includes the simulated workers and clock, so it is an overestimate.
     return (time.process_time() - begin) / outcome.done * 1e6
 
 
@@ -166,65 +165,66 @@ def simulate(way: str, nodes: int, costs: Costs, load: Load) -> Point:
 
 
 def other_seeds(costs: Costs) -> str:
-    """Return what p99 at 30 nodes is with six other seeds, in words for the page."""
-    found = []
+    """Describe the range of p99 at 30 nodes over six other seeds."""
+    ranges = []
     for way, label in WAYS.items():
         delays = [
             Cluster(30, way, LOAD, cpus=CPUS, costs=costs, seed=seed).run().delay_ms(0.99)
             for seed in range(2, 8)
         ]
-        found.append(f"{min(delays):.0f} to {max(delays):.0f} ms ({label})")
-    return ", ".join(found)
+        ranges.append(f"{min(delays):.0f} to {max(delays):.0f} ms ({label})")
+    return ", ".join(ranges)
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     rate = Curve(
         "throughput",
-        "Tasks a second of each node, simulated",
+        "Simulated tasks per second and node",
         size="nodes",
         group="placed",
         per_unit=("µs of a node per task",),
         plotted=("tasks per s and node", "raw tasks per s and node"),
         unit="tasks per s and node",
-        note="Raw: what is submitted, 80 % of what the CPUs can do. Ratio: done of it in time.",
-        reasons={
-            "one central scheduler, µs of a node per task": "it is what zray is compared with: "
-            "one process decides for all nodes"
-        },
+        note=(
+            "Raw: the submitted load, which is 80 % of the CPUs' capacity. Ratio: the share of"
+            " it that finished in time."
+        ),
+        reasons={"one central scheduler, µs of a node per task": "this baseline has one scheduler"},
     )
     delay = Curve(
         "delay",
-        "How long a task waits for its place, simulated",
+        "Simulated placement delay",
         size="nodes",
         group="placed",
         plotted=("p99 ms",),
         unit="ms",
-        note="From submission to the worker. Moved: tasks that run on another node than their "
-        "driver's.",
+        note=(
+            "The time from submission until a worker has the task. Moved: the share of tasks"
+            " that ran on another node than their driver's."
+        ),
     )
     per_task_us = local_us()
     for nodes in bench.sizes(1, 2, 10, 30, 100, quick=10):
         costs = costs_of(nodes, per_task_us)
         for way, label in WAYS.items():
-            found = simulate(way, nodes, costs, LOAD)
+            point = simulate(way, nodes, costs, LOAD)
             key: Row = {"placed": label, "nodes": nodes}
             rate.add(
                 key,
                 {
-                    "tasks per s and node": found.tasks_per_s / nodes,
-                    "raw tasks per s and node": found.offered_per_s / nodes,
-                    "ratio": found.tasks_per_s / found.offered_per_s,
-                    "µs of a node per task": 1e6 * nodes / found.tasks_per_s,
+                    "tasks per s and node": point.tasks_per_s / nodes,
+                    "raw tasks per s and node": point.offered_per_s / nodes,
+                    "ratio": point.tasks_per_s / point.offered_per_s,
+                    "µs of a node per task": 1e6 * nodes / point.tasks_per_s,
                 },
             )
-            delay.add(key, {"p50 ms": found.p50_ms, "p99 ms": found.p99_ms, "moved": found.moved})
+            delay.add(key, {"p50 ms": point.p50_ms, "p99 ms": point.p99_ms, "moved": point.moved})
     return [rate, delay]
 
 
 def draw(points: list[Point], path: Path) -> None:
-    """Draw both curves."""
-    # Imported here: matplotlib costs half a second, and comes with the extra "demo".
+    """Plot the throughput and the delay."""
+    # matplotlib takes half a second to import, and is optional.
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(9.2, 3.6), layout="constrained")
@@ -239,11 +239,11 @@ def draw(points: list[Point], path: Path) -> None:
         label="submitted",
     )
     for way, label in WAYS.items():
-        mine = [point for point in points if point.way == way]
-        nodes = [point.nodes for point in mine]
+        series = [point for point in points if point.way == way]
+        nodes = [point.nodes for point in series]
         style = {"color": COLOURS[way], "marker": "o", "markersize": 3.5, "linewidth": 1.5}
-        rate.plot(nodes, [point.tasks_per_s for point in mine], label=label, **style)
-        delay.plot(nodes, [point.p99_ms for point in mine], label=label, **style)
+        rate.plot(nodes, [point.tasks_per_s for point in series], label=label, **style)
+        delay.plot(nodes, [point.p99_ms for point in series], label=label, **style)
     for axes, title, unit in (
         (rate, "Throughput", "tasks/s"),
         (delay, "p99 placement delay", "ms"),
@@ -271,61 +271,66 @@ def write_csv(points: list[Point], path: Path) -> None:
 
 PAGE = """# Scaling
 
-<!-- Made by scripts/bench/scaling.py; edit the program, not this page. -->
+<!-- Generated by scripts/bench/scaling.py: change it there. -->
 
-How many tasks a second a cluster places, and how long a task waits for its place, from one node to
-a thousand. No machine here has a thousand nodes, so the clock, the network and the workers are
-simulated; **the schedulers are the real ones**: every node of the simulation runs the `Scheduler`
-of `brokers/` with its load table, borrowing, lending and offering, the classes of a live node.
+This page shows how throughput and placement delay change from one node to a thousand. The clock,
+the network and the workers are simulated, but **the schedulers are the real ones**: every simulated
+node runs the `Scheduler` of `brokers/`, with its load table, spillback and work stealing.
 
 ![Throughput and p99 placement delay over the number of nodes](plots/scaling.png)
-
-Made with
 
 ```sh
 python -m pip install -e '.[demo]'
 python -m scripts.bench.scaling --plots docs/explanation/plots --report docs/explanation/scaling.md
 ```
 
-on {machine}, in {seconds:.0f} s. `--quick` stops at 30 nodes and takes seconds.
+That command took {seconds:.0f} s on {machine}.
+With `--quick` it stops at 30 nodes and takes seconds.
 
-## What is simulated
+## The model
 
-- Nodes of {cpus} CPUs. Drivers on every node submit batches at random moments, {share:.0%} of what
-  the CPUs can do: tasks of 0.1, 1, 10 and 100 ms, {mean:.1f} ms on average.
-- A message between nodes takes 0.1 to 0.5 ms, and stays behind the one before it. The GCS publishes
-  the load of all nodes as often as a live one would (10 ms for ten nodes, 3 s for a thousand),
-  and everybody gets the table then. A new worker process takes 3 ms.
-- **zray (bottom-up)**: a batch queues where it was submitted. What has waited 5 ms makes its node
-  borrow workers where the table shows room; who had none to spare tells when it has, and a node
-  without work offers its workers to one that waits.
-- **random node**: every batch goes to a node drawn at random.
-- **one central scheduler**: every batch goes through one process, which takes the node it has sent
-  least to. It hears nothing of what has ended, and nothing is moved afterwards.
-- Decisions take their time, measured on this machine: {local:.1f} µs a task for a node's books;
-  {look:.0f} µs (the most of all sizes) each time a node with work that waits looks for room,
-  {loan:.0f} µs for the answer to a request, {message:.0f} µs for each message at either end; for
-  the central scheduler {local:.1f} µs a task and, a batch, one `choose()`, measured anew for each
-  size: {cheap:.0f} to {dear:.0f} µs (beyond 64 nodes the differences are the machine's). What a
-  node is busy with delays what it takes in, but not the refilling of its own workers.
+- Each node has {cpus} CPUs and a driver, which submits batches at random times for a load of
+  {share:.0%}. Tasks take 0.1, 1, 10 or 100 ms, and {mean:.1f} ms on average.
+- A message between nodes takes 0.1 to 0.5 ms, and messages arrive in order. A worker starts in
+  3 ms. The GCS publishes the load table as often as a real one does: every 10 ms for ten nodes,
+  and every 3 s for a thousand.
+- **zray (bottom-up)** queues a batch where it was submitted. After a task has waited 5 ms, its node
+  requests workers from nodes that the load table shows as free. A node that refused reports when it
+  has capacity again, and an idle node offers its workers to a loaded one.
+- **random node** sends every batch to a randomly chosen node.
+- **one central scheduler** sends every batch through one process, which picks the node that it has
+  sent the least work. It gets no completion reports and never moves work.
 
-What is better than life: every node knows from the start how long each function takes; no
-message is lost and no bandwidth is short; sockets and the GCS cost nothing, in all three ways.
-Every row is one run of {window:g} virtual seconds with one seed; with other seeds p99 at 30 nodes
+Decisions take simulated time, as measured on that machine. The time delays a node's incoming
+messages, but not the dispatch to its own workers.
+
+| decision | µs |
+| :-- | --: |
+| bookkeeping for one task, in any scheduler | {local:.1f} |
+| the search for a spillback target, at most | {look:.0f} |
+| the reply to a worker request | {loan:.0f} |
+| sending or receiving a message | {message:.0f} |
+| placing a batch centrally, depending on the cluster's size | {cheap:.0f} to {dear:.0f} |
+
+The model is optimistic in the same way for all three policies. Every node knows each function's
+duration in advance, no message is lost, bandwidth is unlimited, and sockets and the GCS cost
+nothing.
+
+## Results
+
+Each row is one run of {window:g} virtual seconds with one seed. With other seeds, p99 at 30 nodes
 is {seeds}.
 
-## Result
-
-| nodes | submitted /s | way | tasks/s | p50 ms | p99 ms | moved |
+| nodes | submitted /s | policy | tasks/s | p50 ms | p99 ms | moved |
 | --: | --: | :-- | --: | --: | --: | --: |
 {rows}
 
-- Bottom-up does {ratio:.0%} of what is submitted at {largest:,} nodes, with a p99 of {p99:.1f} ms.
-- At random some nodes get more than they can do while others idle.
-- One scheduler is busy all the time from some number of nodes on (here at most {limit:,} tasks
-  a second, a number of this machine and of batches of this size), and what comes faster waits.
+- Bottom-up scheduling completes {ratio:.0%} of the submitted tasks at {largest:,} nodes.
+- Random placement overloads some nodes while others are idle.
+- The central scheduler saturates at about {limit:,} tasks a second with this machine and batch
+  size. Work that arrives faster waits.
 
-A single node has nobody to borrow from: its delays are those of its own queue.
+A single node cannot spill back, so its delays are those of its own queue.
 """
 
 
@@ -356,12 +361,11 @@ def page(points: list[Point], measured: list[Costs], seeds: str, seconds: float)
         seeds=seeds,
         ratio=last.tasks_per_s / last.offered_per_s,
         largest=last.nodes,
-        p99=last.p99_ms,
     )
 
 
 def main(arguments: list[str]) -> int:
-    """Simulate, print, draw; returns the exit code."""
+    """Run the simulations, and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m scripts.bench.scaling",
         description="Simulate clusters of growing size with the real scheduler.",
@@ -370,8 +374,8 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--nodes", type=int, nargs="+", help="sizes; by default 1 to 1000")
     parser.add_argument("--plots", type=Path, metavar="DIR", help="write scaling.png and .csv")
     parser.add_argument("--report", type=Path, metavar="FILE", help="write the page of the docs")
-    given = parser.parse_args(arguments)
-    sizes = given.nodes or (QUICK_NODES if given.quick else NODES)
+    options = parser.parse_args(arguments)
+    sizes = options.nodes or (QUICK_NODES if options.quick else NODES)
     begin = time.perf_counter()
     per_task_us = local_us()
     points = []
@@ -382,13 +386,13 @@ def main(arguments: list[str]) -> int:
         for way in WAYS:
             points.append(simulate(way, nodes, costs, LOAD))
             print(*dataclasses.astuple(points[-1]), sep="\t", flush=True)
-    if given.plots is not None:
-        write_csv(points, given.plots / "scaling.csv")
-        draw(points, given.plots / "scaling.png")
-    if given.report is not None:
+    if options.plots is not None:
+        write_csv(points, options.plots / "scaling.csv")
+        draw(points, options.plots / "scaling.png")
+    if options.report is not None:
         seconds = time.perf_counter() - begin
         text = page(points, measured, other_seeds(measured[0]), seconds)
-        given.report.write_text(text, encoding="utf-8")
+        options.report.write_text(text, encoding="utf-8")
     return 0
 
 

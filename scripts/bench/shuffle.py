@@ -1,10 +1,6 @@
-"""Shuffle: group and sort beside two bare processes that do the same without zray.
+"""Shuffle: a group-by and a sort, compared with two bare processes that exchange files.
 
-What    The programs of docs/how-to/shuffle.md with more rows: a sum for each key, and a sort of
-        four times what the store holds. The limit is the same numpy code in two processes of
-        multiprocessing, which bring pieces to each other as files. And what has no room in the
-        store is written to a bare file and read once. All take turns.
-Never   counts the start of a node, or of the bare processes.
+These are the programs of docs/how-to/shuffle.md with more rows.
 """
 
 from __future__ import annotations
@@ -25,10 +21,10 @@ from scripts.bench.bench_node import NUM_CPUS, Bench, started_node
 from scripts.bench.curve import Curve
 
 TITLE = "Shuffle"
-ABOUT = """Tasks that split data and tasks that merge the pieces, on two CPUs. Sorted is four times
-what the store has room for, so most pieces wait on the disk. The limit is the same code in two bare
-processes, with files between them. "disk s" is what a bare file takes with as much as has no room:
-the pieces written, synced and read, and the results written."""
+ABOUT = """Some tasks split the data and others merge the pieces, on two CPUs. The sorted data is
+four times the size of the object store, so most pieces are spilled. The baseline is the same code
+in two bare processes that exchange files. "disk s" is the time that a plain file needs to write,
+sync and read the spilled bytes."""
 
 KEYS, PARTS, TURNS = 1000, 16, 3
 MIB = 1 << 20
@@ -38,26 +34,24 @@ Array = np.ndarray[Any, Any]
 
 
 def sums(rows: int, part: int) -> list[Array]:
-    """Return the sums of some rows by key, a piece for each part of the result."""
+    """Return the sums by key of some rows, split into one piece per partition."""
     random = np.random.default_rng(part)
     keys, values = random.integers(KEYS, size=rows), random.random(rows)
     return np.array_split(np.bincount(keys, values, minlength=KEYS), PARTS)
 
 
 def split(rows: int, part: int) -> list[Array]:
-    """Return some sorted rows, a piece for each range."""
+    """Return some sorted rows, split into one piece per range."""
     sorted_rows = np.sort(np.random.default_rng(part).random(rows))
     return np.split(sorted_rows, np.searchsorted(sorted_rows, np.arange(1, PARTS) / PARTS))
 
 
 def add(*pieces: Array) -> Array:
-    """Put the sums of one part together."""
     total: Array = np.sum(pieces, axis=0)
     return total
 
 
 def merge(*pieces: Array) -> Array:
-    """Put the rows of one range in order."""
     return np.sort(np.concatenate(pieces))
 
 
@@ -65,7 +59,7 @@ Stages = tuple[Callable[[int, int], list[Array]], Callable[..., Array]]
 
 
 def with_zray(stages: Stages, rows: int) -> float:
-    """Return the seconds until all parts of the result are there."""
+    """Return the seconds until all partitions of the result exist."""
     first, second = stages
     begin, end = zray.remote(num_returns=PARTS)(first), zray.remote(second)
     started = time.perf_counter()
@@ -74,7 +68,7 @@ def with_zray(stages: Stages, rows: int) -> float:
     del pieces
     zray.wait(parts, num_returns=PARTS, timeout=measuring.WAIT_S, fetch_local=False)
     elapsed_s = time.perf_counter() - started
-    while parts:  # One at a time: the store has no room for all.
+    while parts:  # Check one at a time, because the store cannot hold them all.
         error = parts.pop().exception()
         if error is not None:
             raise error
@@ -104,11 +98,9 @@ def bare(pool: Any, folder: Path, stages: Stages, rows: int) -> float:
 
 
 def disk_s(folder: Path, nbytes: int) -> float:
-    """Return the seconds that the disk takes for what the store has no room for.
+    """Return the seconds that a plain file needs for the data that does not fit into the store.
 
-    Args:
-        folder: where to write.
-        nbytes: of all pieces, and again of all results.
+    ``nbytes`` is the size of all pieces, which is also the size of all results.
     """
     over, step = nbytes - STORE_BYTES, bytearray(os.urandom(MIB) * 8)
     path = folder / "disk"
@@ -129,21 +121,22 @@ def disk_s(folder: Path, nbytes: int) -> float:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     curve = Curve(
         "shuffle",
         f"{PARTS} tasks that split, {PARTS} that merge",
-        note=f"Medians of {TURNS} turns. The store has {STORE_BYTES // MIB} MiB.",
+        note=(
+            f"Medians of {TURNS} alternating runs. The object store has {STORE_BYTES // MIB} MiB."
+        ),
     )
     scale = 10 if bench.quick else 1
-    questions = {
+    workloads = {
         "sum by key": ((sums, add), 20_000_000 // PARTS // scale),
         "sort": ((split, merge), 4 * STORE_BYTES // 8 // PARTS // scale),
     }
-    # Before there is a node: its threads must not be forked.
+    # Fork before the node's threads exist.
     forked = multiprocessing.get_context("fork")
     with forked.Pool(NUM_CPUS) as pool, started_node(bench, store_bytes=STORE_BYTES):
-        for name, (stages, rows) in questions.items():
+        for name, (stages, rows) in workloads.items():
             ours, raw, disk = [], [], []
             nbytes = rows * PARTS * 8 if name == "sort" else 0
             for _ in range(TURNS):

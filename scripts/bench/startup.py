@@ -1,8 +1,4 @@
-"""Start-up: import, init, the first task, actors by the hundred and by the ten thousand, the end.
-
-What    What a user waits for before and after the work, and what idle processes cost.
-Never   keeps a node between measurements of init() and shutdown().
-"""
+"""Start-up: import, init(), the first task, the creation of many actors, and shutdown()."""
 
 from __future__ import annotations
 
@@ -23,18 +19,17 @@ from scripts.bench.bench_node import (
 from scripts.bench.curve import Curve, Row
 from scripts.bench.driver import Counter, echo
 
-TITLE = "Starting and ending"
-ABOUT = """An embedded node is two Python processes (the node, and the zygote that workers are
-forked from), so the limit of init() is two interpreters that do nothing. The limit of an actor
-with a process of its own is a fork that makes a ZeroMQ socket and gets one answer."""
+TITLE = "Start-up and shutdown"
+ABOUT = """A private node is two Python processes, itself and the zygote that forks its workers, so
+the baseline of init() is the start of two interpreters. The baseline of an actor with its own
+process is a fork that creates a ZeroMQ socket and gets one reply."""
 
 
 TIME_LIMIT_S = 420.0
-"""A hundred thousand actors come and go."""
+"""This benchmark creates and destroys 100,000 actors."""
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     once = _once(bench)
     with started_node(bench) as node:
         actors = _actors(bench, node)
@@ -46,12 +41,13 @@ def measure(bench: Bench) -> list[Curve]:
 def _once(bench: Bench) -> Curve:
     curve = Curve(
         "once",
-        "What happens once",
-        note="An idle worker's memory is its PSS: its own "
-        "pages, and its share of those that it has from the zygote.",
+        "One-time costs",
+        note=(
+            "An idle worker's memory is its PSS: its private pages plus its share of the zygote's."
+        ),
     )
     times = 2 if bench.quick else 5
-    # The least of several, by turns: what a neighbour adds to either would look like the import.
+    # Take the minimum of alternating runs, because noise would look like import time.
     pairs = [(limits.python_s("pass"), limits.python_s("import zray")) for _ in range(times * 2)]
     raw_s = min(raw for raw, _ in pairs)
     import_s = min(with_import for _, with_import in pairs) - raw_s
@@ -72,7 +68,7 @@ def _once(bench: Bench) -> Curve:
             "what": name,
             "value": seconds * 1e3,
             "unit": "ms",
-            "raw limit": raw,
+            "baseline": raw,
             "ratio": ratio,
         }
 
@@ -86,7 +82,7 @@ def _once(bench: Bench) -> Curve:
             "what": "idle worker",
             "value": measuring.median(pss),
             "unit": "MB",
-            "raw limit": "–",
+            "baseline": "–",
             "ratio": None,
         },
     ]
@@ -101,8 +97,10 @@ def _actors(bench: Bench, node: int) -> Curve:
         per_unit=("ms per actor", "PSS MB per actor"),
         plotted=("ms per actor", "raw fork ms"),
         unit="ms per actor",
-        note="From the first .remote() to the last answer of a method. Kill: until the "
-        "last of their processes is gone.",
+        note=(
+            "The time from the first .remote() to the last reply. Kill: until the last process"
+            " has exited."
+        ),
     )
     _process_actors(1, node)
     for count in bench.sizes(1, 10, 50, 100, quick=10):
@@ -156,19 +154,21 @@ def _shared(bench: Bench, node: int) -> Curve:
         size="actors",
         per_unit=(
             *("µs per actor", "call µs", "drop µs per actor"),
-            *("host kB per actor", "node kB per actor", "driver kB per actor"),
+            *("worker kB per actor", "node kB per actor", "driver kB per actor"),
         ),
         plotted=("µs per actor", "call µs", "raw fork µs"),
         unit="µs per actor",
-        note="From the first .remote() to the last answer of a method, "
-        'isolation="shared". Call: another call of each. Drop: of all handles, until the '
-        "last actor has ended. Left: what the node has then not given back to the system; it takes "
-        "the next actors, and most of it is held by a few small objects in each MiB.",
+        note=(
+            'The time from the first .remote() to the last reply, with isolation="shared".'
+            " Call: one more call to each actor. Drop: from dropping all handles until the"
+            " last actor has exited. Left: heap fragments that the node retains and reuses for"
+            " later actors."
+        ),
     )
     raw_us = limits.forks_s(bench.folder, 10, nested=False) * 1e6 / 10
     for count in (10, *bench.sizes(1_000, 10_000, 100_000, quick=1_000)):
         row = _shared_actors(count, node)
-        if count > 10:  # The first have started the process that all of them share.
+        if count > 10:  # The first ten only start the shared worker.
             curve.add(
                 {"actors": count},
                 row,
@@ -212,7 +212,7 @@ def _shared_actors(count: int, node: int) -> dict[str, float]:
         "µs per actor": created_s * 1e6 / count,
         "call µs": called_s * 1e6 / count,
         "drop µs per actor": dropped_s * 1e6 / count,
-        "host kB per actor": host,
+        "worker kB per actor": host,
         "node kB per actor": node_kb,
         "driver kB per actor": driver,
         "node kB left per actor": max(0, left) / count / 1e3,

@@ -1,8 +1,6 @@
-"""A store that is smaller than what goes through it: 1000 arrays of 100 MB through 1 GB.
+"""Object store: a thousand arrays of 100 MB through a store of 1 GB, with and without spilling.
 
-What    Time of a put and what is left behind when each array is dropped before the next; then
-        arrays that are all kept, so that most of them go to disk and come back.
-Never   writes more to disk than a quarter of what is free there: sizes beyond it are left out.
+Sizes that would need more than a quarter of the free disk space are skipped.
 """
 
 from __future__ import annotations
@@ -22,16 +20,14 @@ from scripts.bench.bench_node import Bench, started_node
 from scripts.bench.curve import Curve, Row
 
 TITLE = "A small store"
-ABOUT = """What is dropped makes room at once and never touches the disk: the extents of one array
-are the next one's. What has no room beside what is kept is written to disk, and read there when
-somebody gets it. The limits are np.copyto, and a file written and read by itself (the page cache
-included, as objects on disk have it)."""
+ABOUT = """A dropped object frees its space at once and never reaches the disk. Live objects that do
+not fit are spilled to disk and read from there on demand. The baselines are np.copyto, and a plain
+file that is written and read through the page cache."""
 MB = 1_000_000
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
-    # A tenth of the size in a quick run: the same number of arrays fits.
+    # A quick run scales both sizes, so that the same number of arrays fits.
     scale = 10 if bench.quick else 1
     nbytes, store_bytes = 100 * MB // scale, 1000 * MB // scale
     array = np.arange(nbytes // 8, dtype=np.int64)
@@ -49,8 +45,10 @@ def _dropped(bench: Bench, array: Any, store_bytes: int) -> Curve:
         per_unit=("ms per put",),
         plotted=("ms per put", "raw copy ms"),
         unit="ms per put",
-        note="One driver puts an array, drops it, puts the next. Peak: the most of the store that "
-        "was taken after a put. Spilled: bytes on disk at the end, and objects read back.",
+        note=(
+            "One driver puts an array, drops it and puts the next. Peak: the store's highest"
+            " use. Spilled: the bytes on disk at the end."
+        ),
     )
     raw_s = limits.copy_s(array.nbytes, bench.seconds(0.5))
     for count in bench.sizes(10, 100, 1000, quick=100):
@@ -81,7 +79,7 @@ def _put(array: Any, count: int, used: list[int]) -> None:
         ref = zray.put(array)
         if number % max(1, count // 10) == 0:
             used.append(bench_node.store()["used_bytes"])
-    assert (zray.get(ref)[::4096] == array[::4096]).all(), "the last array is another one"
+    assert (zray.get(ref)[::4096] == array[::4096]).all(), "the last array has the wrong contents"
 
 
 def _kept(bench: Bench, array: Any, store_bytes: int) -> Curve:
@@ -92,8 +90,10 @@ def _kept(bench: Bench, array: Any, store_bytes: int) -> Curve:
         per_unit=("put ms", "get ms"),
         plotted=("put ms", "get ms", "raw write ms", "raw read ms"),
         unit="ms per array",
-        note="All are put, then all are got in that order and looked at. Raw: a file of that size "
-        "written and read, without the copy into shared memory.",
+        note=(
+            "All arrays are put, and then read in the same order. Raw: writing and reading a"
+            " file of that size, without the copy into shared memory."
+        ),
     )
     free = shutil.disk_usage(bench.folder).free
     for count in bench.sizes(20, 30, 40, quick=30):
@@ -124,7 +124,9 @@ def _keep(refs: list[Any], array: Any, count: int) -> None:
 
 def _look(refs: list[Any], array: Any) -> None:
     for ref in refs:
-        assert (zray.get(ref)[::4096] == array[::4096]).all(), "an array came back as another one"
+        assert (zray.get(ref)[::4096] == array[::4096]).all(), (
+            "a restored array has the wrong contents"
+        )
 
 
 def _file_ms(folder: Path, array: Any) -> Row:

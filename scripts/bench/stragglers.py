@@ -1,7 +1,6 @@
-"""Stragglers: what one slow worker costs, with and without a second run of its tasks.
+"""Stragglers: the cost of one slow worker, with and without speculative execution.
 
-What    The same tasks on four workers: all healthy, and with one that takes 20 times as long.
-Never   needs four cores: the tasks sleep.
+The tasks sleep, so four workers do not need four cores.
 """
 
 from __future__ import annotations
@@ -16,10 +15,10 @@ from scripts.bench.bench_node import Bench, idle_workers, scheduler
 from scripts.bench.curve import Curve
 
 TITLE = "Stragglers"
-ABOUT = """A worker may be slow by no fault of its task: its machine swaps, its container has used
-up its CPU, somebody has stopped it. With speculate=True the node runs a task a second time that
-takes four times as long as its like, and gives such a worker nothing more for a while. The limit is
-the same work on four healthy workers."""
+ABOUT = """A worker may be slow because its machine swaps, its container is throttled or its process
+is stopped. With `speculate=True` the node starts a second copy of a task that takes four times as
+long as usual, and avoids that worker for a while. The baseline is the same work on four healthy
+workers."""
 
 WORKERS, SLOWNESS = 4, 20
 TASK_S = 0.02
@@ -27,7 +26,7 @@ WHAT = "speculate=True"
 
 
 def work(slow: str) -> None:
-    """Take as long as any other task, but in the first worker that comes to this file."""
+    """Sleep. The first worker to create the file ``slow`` sleeps longer in every task."""
     times = 1
     if slow:
         path = Path(slow)
@@ -42,11 +41,13 @@ def work(slow: str) -> None:
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     curve = Curve(
         "slow-worker",
         "One worker of four is 20 times slower",
-        note=f"Tasks of {TASK_S * 1e3:.0f} ms. Second runs: their share of the time of all runs.",
+        note=(
+            f"Tasks take {TASK_S * 1e3:.0f} ms. Second runs: the speculative copies' share of"
+            " the total run time."
+        ),
     )
     count, times = (100, 1) if bench.quick else (400, 5)
     plain, twice = zray.remote(work), zray.remote(speculate=True)(work)

@@ -1,42 +1,36 @@
-"""The numbers in short: what zray costs next to what it may cost.
-
-What    One row for each budget, found in the answers of a run; the table of the report, and the
-        handful of rows between the marks in a README.
-Never   measures, or keeps a number of its own.
-"""
+"""The performance targets and the README's headline figures, looked up in the results of a run."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 
-from scripts.bench.curve import Answer, Curve, Row, number, shown
+from scripts.bench.curve import Result, Row, number, shown
 
 BEGIN, END = "<!-- numbers -->", "<!-- /numbers -->"
 MIB = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Budget:
-    """One thing that is measured, and what it may cost.
+class Target:
+    """A measured value and its target.
 
     Args:
-        what: in words.
-        question: who measures it.
-        curve: of that question.
-        value: takes the number shown from its row.
-        unit: of that number.
-        bound: what is judged may not be more; less, where ``at_least``.
-        where: the cell that names the row; None takes the last row.
-        judged: the column that is judged; "" judges the value.
-        limit: what a ratio is to; "" where the bound is in the unit of the value.
-        at_least: more is better.
-        worst: the largest value of all rows counts.
-        in_readme: whether the README repeats it.
+        what: the row's label.
+        benchmark: the benchmark that measures it.
+        curve: the table of that benchmark.
+        value: extracts the displayed number from a row.
+        unit: the unit of that number.
+        bound: the upper bound, or the lower one if ``at_least`` is set.
+        where: the column and cell that select the row; None selects the last row.
+        judged: the column that is compared with the bound; "" compares the value.
+        limit: the baseline, if the bound is a ratio.
+        at_least: whether more is better.
+        worst: whether the largest value of all rows counts.
     """
 
     what: str
-    question: str
+    benchmark: str
     curve: str
     _: KW_ONLY
     value: Callable[[Row], float]
@@ -47,16 +41,15 @@ class Budget:
     limit: str = ""
     at_least: bool = False
     worst: bool = False
-    in_readme: bool = False
 
 
 def _cell(column: str, factor: float = 1.0) -> Callable[[Row], float]:
     return lambda row: number(row[column]) * factor
 
 
-def _call(what: str, column: str, bound: float, limit: str) -> Budget:
-    """Return the budget of a row of "One driver, one call", which is a ratio."""
-    return Budget(
+def _call(what: str, column: str, bound: float, limit: str) -> Target:
+    """Return the target of a row of the calls benchmark, which is a ratio."""
+    return Target(
         what,
         "calls",
         "one-driver",
@@ -67,13 +60,11 @@ def _call(what: str, column: str, bound: float, limit: str) -> Budget:
         judged="ratio",
         limit=limit,
         at_least=column == "per s",
-        in_readme=True,
     )
 
 
-def _once(what: str, bound: float, unit: str, *, in_readme: bool = False) -> Budget:
-    """Return the budget of a row of "What happens once"."""
-    return Budget(
+def _once(what: str, bound: float, unit: str) -> Target:
+    return Target(
         what,
         "startup",
         "once",
@@ -81,13 +72,11 @@ def _once(what: str, bound: float, unit: str, *, in_readme: bool = False) -> Bud
         unit=unit,
         bound=bound,
         where=("what", what),
-        in_readme=in_readme,
     )
 
 
-def _writes(what: str, bound: float) -> Budget:
-    """Return the budget of a row of the GCS's writes that are brought to disk."""
-    return Budget(
+def _writes(what: str, bound: float) -> Target:
+    return Target(
         f"GCS, {what}",
         "gcs",
         "disk",
@@ -99,10 +88,9 @@ def _writes(what: str, bound: float) -> Budget:
     )
 
 
-def _voters(what: str, bound: float, *, many: bool = False) -> Budget:
-    """Return the budget of a write that a majority of voters has on disk."""
-    return Budget(
-        f"{what}, {'many writes under way' if many else 'a write'}",
+def _voters(what: str, bound: float, *, many: bool = False) -> Target:
+    return Target(
+        f"{what}, {'pipelined writes' if many else 'one write'}",
         "voters",
         "many" if many else "write",
         value=_cell("per s" if many else "p50 µs"),
@@ -115,10 +103,9 @@ def _voters(what: str, bound: float, *, many: bool = False) -> Budget:
     )
 
 
-def _failover(what: str, column: str, bound: float) -> Budget:
-    """Return the budget of a write that begins when the leader of the tables is lost."""
-    return Budget(
-        f"a write while the leader {what}, {column.removesuffix(' ms')}",
+def _failover(what: str, column: str, bound: float) -> Target:
+    return Target(
+        f"a write after the leader {what}, {column.removesuffix(' ms')}",
         "failover",
         "leader",
         value=_cell(column),
@@ -130,9 +117,8 @@ def _failover(what: str, column: str, bound: float) -> Budget:
 
 def _gateway(
     what: str, bound: float, *, judged: str = "ratio", limit: str = "a bare ROUTER in Python"
-) -> Budget:
-    """Return the budget of a row of "A client in C, through the gateway"."""
-    return Budget(
+) -> Target:
+    return Target(
         f"gateway: {what}",
         "gateway",
         "gateway",
@@ -145,12 +131,12 @@ def _gateway(
     )
 
 
-BUDGETS = (
+TARGETS = (
     _call("actor call, synchronous", "p50 µs", 1.6, "a raw ZeroMQ round trip"),
     _call("task, synchronous", "p50 µs", 3.0, "a raw ZeroMQ round trip"),
     _call("actor calls, asynchronous", "per s", 0.2, "raw pipelined round trips"),
     _call("tasks, asynchronous", "per s", 0.25, "a bare pipeline of batches"),
-    Budget(
+    Target(
         "tasks of one `f.map(items)`",
         "map",
         "items",
@@ -158,9 +144,8 @@ BUDGETS = (
         unit="per s",
         bound=1e6,
         at_least=True,
-        in_readme=True,
     ),
-    Budget(
+    Target(
         "rollout with shared weights",
         "variations",
         "one-driver",
@@ -170,9 +155,8 @@ BUDGETS = (
         where=("what", "rollout with shared weights (a ref to 800 kB)"),
         judged="ratio",
         limit="a plain task",
-        in_readme=True,
     ),
-    Budget(
+    Target(
         "put of 1 MiB",
         "payload",
         "us",
@@ -181,7 +165,7 @@ BUDGETS = (
         bound=150.0,
         where=("bytes", MIB),
     ),
-    Budget(
+    Target(
         "put of 128 MiB",
         "payload",
         "gb-s",
@@ -193,7 +177,7 @@ BUDGETS = (
         limit="np.copyto",
         at_least=True,
     ),
-    Budget(
+    Target(
         "get of an array of any size",
         "payload",
         "us",
@@ -203,10 +187,10 @@ BUDGETS = (
         worst=True,
     ),
     _once("import zray", 100.0, "ms"),
-    _once("init()", 500.0, "ms", in_readme=True),
+    _once("init()", 500.0, "ms"),
     _once("first task", 50.0, "ms"),
     _once("idle worker", 12.0, "MB"),
-    Budget(
+    Target(
         "50 actors with a process each",
         "startup",
         "process-actors",
@@ -214,29 +198,26 @@ BUDGETS = (
         unit="s",
         bound=1.0,
         where=("actors", 50),
-        in_readme=True,
     ),
-    Budget(
-        "10 000 actors that share a process",
+    Target(
+        "10,000 actors that share a process",
         "startup",
         "shared-actors",
         value=_cell("µs per actor", 10_000 / 1e6),
         unit="s",
         bound=2.0,
         where=("actors", 10_000),
-        in_readme=True,
     ),
-    Budget(
-        "result of a killed worker's task, late by",
+    Target(
+        "delay of a task whose worker is killed",
         "recovery",
         "killed",
         value=_cell("longest ms"),
         unit="ms",
         bound=100.0,
         where=("what", "task, queued"),
-        in_readme=True,
     ),
-    Budget(
+    Target(
         "tasks while one worker of four is 20 times slower",
         "stragglers",
         "slow-worker",
@@ -247,7 +228,7 @@ BUDGETS = (
         judged="ratio",
         limit="four healthy workers",
     ),
-    Budget(
+    Target(
         "object of 64 MiB to another node",
         "transfer",
         "plain",
@@ -258,10 +239,9 @@ BUDGETS = (
         judged="ratio",
         limit="bare chunks over TCP",
         at_least=True,
-        in_readme=True,
     ),
-    Budget(
-        "the same with CURVE",
+    Target(
+        "object of 64 MiB to another node, with CURVE",
         "transfer",
         "curve",
         value=_cell("GB/s"),
@@ -272,16 +252,16 @@ BUDGETS = (
         limit="the same chunks with CURVE",
         at_least=True,
     ),
-    Budget(
-        "control message while objects move",
+    Target(
+        "control message during transfers",
         "transfer",
         "control",
         value=_cell("p50 µs"),
         unit="µs",
         bound=2000.0,
-        where=("beside", "objects pulled"),
+        where=("load", "object transfers"),
     ),
-    Budget(
+    Target(
         "call of an actor on another node, synchronous",
         "remote_call",
         "remote-call",
@@ -291,10 +271,9 @@ BUDGETS = (
         where=("keys", "none"),
         judged="ratio",
         limit="a raw TCP round trip",
-        in_readme=True,
     ),
-    Budget(
-        "calls of such an actor, asynchronous",
+    Target(
+        "calls of an actor on another node, asynchronous",
         "remote_call",
         "remote-call",
         value=_cell("async per s"),
@@ -303,12 +282,10 @@ BUDGETS = (
         where=("keys", "none"),
         at_least=True,
     ),
-    _gateway(
-        "call, one at a time", 1.4, judged="ratio to the proxy", limit="a bare proxy in Python"
-    ),
+    _gateway("synchronous call", 1.4, judged="ratio to the proxy", limit="a bare proxy in Python"),
     _gateway("CPU of a pipelined call", 1.8),
-    _gateway("8 MiB there and back", 2.0),
-    Budget(
+    _gateway("round trip of 8 MiB", 2.0),
+    Target(
         "gateway: an idle client",
         "gateway",
         "gateway-clients",
@@ -316,7 +293,7 @@ BUDGETS = (
         unit="KiB",
         bound=32.0,
     ),
-    Budget(
+    Target(
         "tasks on three nodes of one machine",
         "three_nodes",
         "tasks",
@@ -325,10 +302,10 @@ BUDGETS = (
         bound=0.7,
         where=("nodes", 3),
         judged="ratio",
-        limit="those of one node",
+        limit="the rate of one node",
         at_least=True,
     ),
-    Budget(
+    Target(
         "tasks that sleep, on three nodes",
         "three_nodes",
         "sleeps",
@@ -336,18 +313,18 @@ BUDGETS = (
         unit="s",
         bound=1.15,
         judged="ratio",
-        limit="their time on so many CPUs",
+        limit="the ideal time",
     ),
-    Budget(
-        "call of an actor on another node while objects move",
+    Target(
+        "call of an actor on another node during transfers",
         "control_during_bulk",
         "control",
         value=_cell("p50 µs"),
         unit="µs",
         bound=2000.0,
-        where=("beside", "64 MiB objects both ways"),
+        where=("load", "64 MiB objects both ways"),
     ),
-    Budget(
+    Target(
         "256 MiB to eight nodes",
         "broadcast",
         "broadcast",
@@ -358,8 +335,8 @@ BUDGETS = (
         judged="ratio",
         limit="eight transfers on these cores",
     ),
-    Budget(
-        "copies that its origin sends",
+    Target(
+        "copies that the origin sends in that broadcast",
         "broadcast",
         "broadcast",
         value=_cell("copies"),
@@ -367,18 +344,17 @@ BUDGETS = (
         bound=2.0,
         where=("nodes", 8),
     ),
-    Budget(
-        "node added to a running cluster, until a task has run on it",
+    Target(
+        "adding a node, until it has run a task",
         "joining",
         "usable",
         value=_cell("usable ms"),
         unit="ms",
         bound=1000.0,
         worst=True,
-        in_readme=True,
     ),
-    Budget(
-        "call under way on a node that is killed, until its error",
+    Target(
+        "error of a call to a killed node",
         "detection",
         "lost",
         value=_cell("longest ms"),
@@ -386,8 +362,8 @@ BUDGETS = (
         bound=100.0,
         where=("what", "killed (SIGKILL)"),
     ),
-    Budget(
-        "the same where the node is stopped",
+    Target(
+        "error of a call to a stopped node",
         "detection",
         "lost",
         value=_cell("longest ms"),
@@ -395,8 +371,8 @@ BUDGETS = (
         bound=3000.0,
         where=("what", "stopped (SIGSTOP)"),
     ),
-    Budget(
-        "task specs into the ledger",
+    Target(
+        "appends to the lineage log",
         "lineage_log",
         "append",
         value=_cell("per s"),
@@ -405,18 +381,18 @@ BUDGETS = (
         where=("spec B", 200),
         at_least=True,
     ),
-    Budget(
-        "CPU time of a task with the ledger",
+    Target(
+        "CPU time of a task with the lineage log",
         "lineage_log",
         "task",
         value=_cell("CPU µs per task"),
         unit="µs",
         bound=1.1,
-        where=("ledger", "with"),
+        where=("lineage log", "with"),
         judged="ratio",
-        limit="without it",
+        limit="the time without it",
     ),
-    Budget(
+    Target(
         "memory that a million tasks add to a process",
         "endurance",
         "slope",
@@ -425,8 +401,8 @@ BUDGETS = (
         bound=1.0,
         worst=True,
     ),
-    Budget(
-        "a message of a service's own, with zray in its loop",
+    Target(
+        "embedded: a message of the service itself",
         "embedding",
         "own",
         value=_cell("with zray µs"),
@@ -435,42 +411,42 @@ BUDGETS = (
         judged="ratio",
         limit="the same without zray",
     ),
-    Budget(
-        "one turn of that loop for zray, under load (p99)",
+    Target(
+        "embedded: one process() under load, p99",
         "embedding",
         "turns",
         value=_cell("p99 µs"),
         unit="µs of CPU",
         bound=1500.0,
     ),
-    Budget(
-        "the longest such turn",
+    Target(
+        "embedded: one process() under load, longest",
         "embedding",
         "turns",
         value=_cell("max µs"),
         unit="µs of CPU",
         bound=3000.0,
     ),
-    Budget(
-        "what a client of that service waits longer beside calls",
+    Target(
+        "embedded: extra latency for the service's clients",
         "embedding",
         "pings",
-        value=_cell("more µs"),
+        value=_cell("extra µs"),
         unit="µs",
         bound=1000.0,
     ),
-    Budget(
-        "call of an object that the service serves, synchronous",
+    Target(
+        "embedded: synchronous call of a served object",
         "embedding",
         "served",
         value=_cell("p50 µs"),
         unit="µs",
         bound=1.2,
-        where=("object", "that the service serves"),
+        where=("object", "served by the service"),
         judged="ratio",
-        limit="a message that the service sends back",
+        limit="the service's own round trip",
     ),
-    Budget(
+    Target(
         "allreduce of 8 kB, 2 ranks",
         "collectives",
         "allreduce",
@@ -479,46 +455,71 @@ BUDGETS = (
         bound=80.0,
         where=("bytes", 8 << 10),
     ),
-    _writes("writes, one after the other", 2_000.0),
-    _writes("writes, many under way", 20_000.0),
+    _writes("sequential writes", 2_000.0),
+    _writes("pipelined writes", 20_000.0),
     _voters("the log alone", 0.5),
     _voters("one voter", 1.9),
     _voters("three voters", 6.0),
     _voters("one voter", 15.0, many=True),
     _voters("three voters", 7.5, many=True),
-    _failover("is switched off", "p50 ms", 300.0),
-    _failover("is switched off", "longest ms", 1000.0),
-    _failover("stands still", "longest ms", 1500.0),
+    _failover("is killed", "p50 ms", 300.0),
+    _failover("is killed", "longest ms", 1000.0),
+    _failover("is stopped", "longest ms", 1500.0),
 )
 
 
-def table(answers: Sequence[Answer], *, readme: bool = False) -> str:
-    """Return the rows that this run has measured as a markdown table; "" where there is none.
+@dataclass(frozen=True, slots=True)
+class Headline:
+    """A row of the README: the target with the label ``target``, described for a newcomer."""
 
-    Args:
-        answers: of the run's questions.
-        readme: the README's rows alone.
-    """
-    curves = {(each.name, curve.name): curve for each in answers for curve in each.curves}
-    rows = [
-        cells
-        for budget in BUDGETS
-        if budget.in_readme or not readme
-        if (cells := _cells(budget, curves.get((budget.question, budget.curve)))) is not None
-    ]
-    if not rows:
-        return ""
-    lines = [["what", "measured", "budget", "held"], [":--", "--:", ":--", ":--"], *rows]
-    return "\n".join("| " + " | ".join(cells) + " |" for cells in lines)
+    what: str
+    target: str
+    compared_with: str = ""
 
 
-def questions_of_readme() -> list[str]:
-    """Return the questions whose answers the README's rows need."""
-    return list(dict.fromkeys(budget.question for budget in BUDGETS if budget.in_readme))
+HEADLINES = (
+    Headline("an actor call and its reply", "actor call, synchronous", "a bare ZeroMQ round trip"),
+    Headline(
+        "the same call to another node",
+        "call of an actor on another node, synchronous",
+        "a bare ZeroMQ round trip over TCP",
+    ),
+    Headline("pipelined calls to one actor", "actor calls, asynchronous"),
+    Headline("empty tasks from one driver", "tasks, asynchronous"),
+    Headline("`put` of a 128 MiB array", "put of 128 MiB", "the speed of `np.copyto`"),
+    Headline("`zray.init()`", "init()"),
+)
+_BY_LABEL = {target.what: target for target in TARGETS}
+
+
+def table(results: Sequence[Result]) -> str:
+    """Return the measured targets as a Markdown table, or "" if none was measured."""
+    rows = [_cells(target, row) for target in TARGETS if (row := _row(target, results)) is not None]
+    return _markdown(["what", "measured", "target", "met"], [":--", "--:", ":--", ":--"], rows)
+
+
+def headlines(results: Sequence[Result]) -> str:
+    """Return the README's table. Raise LookupError if the run lacks one of its rows."""
+    rows = []
+    for headline in HEADLINES:
+        target = _BY_LABEL[headline.target]
+        row = _row(target, results)
+        if row is None:
+            raise LookupError(f"the benchmark {target.benchmark} has not measured {target.what}")
+        comparison = ""
+        if headline.compared_with:
+            comparison = f"{number(row['ratio']):.1f} × {headline.compared_with}"
+        rows.append([headline.what, f"{shown(target.value(row))} {target.unit}", comparison])
+    return _markdown(["operation", "measured", "for comparison"], [":--", "--:", ":--"], rows)
+
+
+def headline_benchmarks() -> list[str]:
+    """Return the benchmarks that the README's table needs."""
+    return list(dict.fromkeys(_BY_LABEL[headline.target].benchmark for headline in HEADLINES))
 
 
 def rewritten(text: str, lines: str) -> str:
-    """Return a page with ``lines`` between its marks. Raises ValueError where it has no marks."""
+    """Return a page with ``lines`` between its marks. Raise ValueError if it has no marks."""
     head, begin, rest = text.partition(BEGIN)
     _old, end, tail = rest.partition(END)
     if not begin or not end:
@@ -526,23 +527,38 @@ def rewritten(text: str, lines: str) -> str:
     return f"{head}{BEGIN}\n{lines}\n{END}{tail}"
 
 
-def _cells(budget: Budget, curve: Curve | None) -> list[str] | None:
-    """Return one row; None where this run has not measured it."""
-    rows = curve.rows if curve is not None else []
-    if budget.where is not None:
-        column, wanted = budget.where
+def _markdown(head: list[str], alignment: list[str], rows: list[list[str]]) -> str:
+    lines = [head, alignment, *rows] if rows else []
+    return "\n".join("| " + " | ".join(cells) + " |" for cells in lines)
+
+
+def _row(target: Target, results: Sequence[Result]) -> Row | None:
+    """Return the row that measures a target, or None if the run has none."""
+    rows = [
+        row
+        for result in results
+        if result.name == target.benchmark
+        for curve in result.curves
+        if curve.name == target.curve
+        for row in curve.rows
+    ]
+    if target.where is not None:
+        column, wanted = target.where
         rows = [row for row in rows if row.get(column) == wanted]
     if not rows:
         return None
-    row = max(rows, key=budget.value) if budget.worst else rows[-1]
-    value = budget.value(row)
-    measured = f"{shown(value)} {budget.unit}"
-    judged = number(row[budget.judged]) if budget.judged else value
-    bound = f"{'≥' if budget.at_least else '≤'} "
-    if budget.limit:
+    return max(rows, key=target.value) if target.worst else rows[-1]
+
+
+def _cells(target: Target, row: Row) -> list[str]:
+    value = target.value(row)
+    measured = f"{shown(value)} {target.unit}"
+    judged = number(row[target.judged]) if target.judged else value
+    bound = f"{'≥' if target.at_least else '≤'} "
+    if target.limit:
         measured += f", {shown(judged)} ×"
-        bound += f"{budget.bound:g} × {budget.limit}"
+        bound += f"{target.bound:g} × {target.limit}"
     else:
-        bound += f"{shown(float(budget.bound))} {budget.unit}"
-    held = judged >= budget.bound if budget.at_least else judged <= budget.bound
-    return [budget.what, measured, bound, "yes" if held else "**no**"]
+        bound += f"{shown(float(target.bound))} {target.unit}"
+    is_met = judged >= target.bound if target.at_least else judged <= target.bound
+    return [target.what, measured, bound, "yes" if is_met else "**no**"]

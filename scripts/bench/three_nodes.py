@@ -1,8 +1,6 @@
-"""Three nodes: what is lost where the same machine is three nodes instead of one?
+"""Three nodes: the overhead of running one machine as three nodes.
 
-What    Tasks a second of one node and of three on this machine, taken in turns; and tasks that
-        only sleep, which three nodes must run three times as fast as one.
-Never   shows that three machines are faster: here they share the cores.
+The nodes share the cores, so this cannot show that three machines are faster than one.
 """
 
 from __future__ import annotations
@@ -17,13 +15,13 @@ from scripts.bench.driver import echo
 from zray.testing import Cluster
 
 TITLE = "Three nodes on one machine"
-ABOUT = """One driver, and as many nodes as the table says, each with CPUs of its own by its own
-count. Tasks that wait are done by workers that other nodes lend. On one machine nothing is gained
-by that where tasks compute; what is lost is the cost of the way."""
+ABOUT = """One driver submits to one node or to three, each with its own logical CPUs. Queued tasks
+spill back to workers of the other nodes. On one machine that cannot speed up computation, so the
+difference is the overhead of spillback."""
 BURST = 4000
 SLEEP_S = 0.1
 SLEEP_CPUS = 4
-"""Of each node, where tasks sleep."""
+"""The CPU count of each node in the test with sleeping tasks."""
 NODES = 3
 
 
@@ -38,7 +36,7 @@ def _burst_per_s() -> float:
 
 
 def _rate(nodes: int, seconds: float) -> float:
-    """Return tasks a second on so many nodes: the median of bursts."""
+    """Return the median tasks per second of bursts on this many nodes."""
     with Cluster() as cluster:
         for _ in range(nodes):
             cluster.add_node(num_cpus=NUM_CPUS)
@@ -52,22 +50,21 @@ def _rate(nodes: int, seconds: float) -> float:
 
 
 def _sleeps(count: int) -> float:
-    """Return the seconds that so many sleeping tasks take on three nodes."""
+    """Return the seconds that ``count`` sleeping tasks take on three nodes."""
     with Cluster() as cluster:
         for _ in range(NODES):
             cluster.add_node(num_cpus=SLEEP_CPUS)
         zray.init(address=cluster.address, log_to_driver=False)
-        # Workers are forked at first sight; what is measured is how work is spread.
+        # Fork the workers first, so that only the distribution of work is measured.
         zray.get([nap.remote() for _ in range(NODES * SLEEP_CPUS * 2)])
         return measuring.elapsed_s(lambda: zray.get([nap.remote() for _ in range(count)]))
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     tasks = Curve(
         "tasks",
         "Tasks that do nothing",
-        note="Ratio: to one node of the same run. The two take turns, and the better turn counts.",
+        note="The ratio is to one node. The two alternate, and the best run of each counts.",
     )
     turns = 1 if bench.quick else 3
     rates = {nodes: 0.0 for nodes in (1, NODES)}
@@ -79,7 +76,7 @@ def measure(bench: Bench) -> list[Curve]:
     sleeps = Curve(
         "sleeps",
         f"Tasks of {SLEEP_S * 1e3:.0f} ms that sleep, on {NODES} nodes of {SLEEP_CPUS} CPUs",
-        note="Ratio: to the time it takes where each CPU always has one.",
+        note="The ratio is to the time with every CPU always busy.",
     )
     count = 120 if bench.quick else 1200
     taken_s = _sleeps(count)

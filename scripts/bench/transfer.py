@@ -1,10 +1,7 @@
-"""Transfer: how fast does an object get from one node to another, and what does it cost others?
+"""Transfer: the bandwidth between two nodes, and its effect on control messages.
 
-What    Two processes, each a segment and a bulk thread, and a loop as thin as a node's: seconds for
-        objects of growing size, next to a bare ZeroMQ loop of the same chunks into touched memory
-        in the same run, without keys and with CURVE; and the round trip of a small message on a
-        control socket while bulk runs.
-Never   starts a node.
+Each of two processes has a shared-memory segment, a transfer thread and a minimal event loop. No
+node is started.
 """
 
 from __future__ import annotations
@@ -30,15 +27,15 @@ from zray.protocol.purposes import Purpose
 from zray.store.segment import Segment
 
 TITLE = "Transfer"
-ABOUT = """Objects move over a port of their own, in chunks of 1 MiB that the receiver asks for,
-from shared memory into shared memory. The limit is a bare DEALER that pushes the same chunks over
-TCP to a ROUTER, which writes them into memory that is there already."""
+ABOUT = """The receiver pulls an object in chunks of 1 MiB over a separate port, from shared memory
+into shared memory. The baseline is a bare DEALER that pushes the same chunks over TCP to a ROUTER,
+which writes them into resident memory."""
 CHUNK = 1 << 20
 SOURCE, PULLER = b"bench-source", b"bench-puller"
 
 
 class End:
-    """One node's end: a segment with one object's room, and a bulk thread."""
+    """One end of a transfer: a segment that holds one object, and a transfer thread."""
 
     def __init__(self, name: bytes, nbytes: int, folder: str = "") -> None:
         self.nbytes = nbytes
@@ -59,12 +56,11 @@ class End:
         self._number = 0
 
     def connect(self, peer: bytes, endpoint: str) -> None:
-        """Open the way to the other end."""
         key = b"" if self.keys is None else self.keys.pair(Role.NODE).public
         self.bulk.connect(peer, endpoint, key)
 
     def serve(self, timeout_s: float = 1.0) -> list[Any]:
-        """Wait for the bulk thread, answer it, return what it said."""
+        """Wait for the transfer thread's events, answer them, and return them."""
         self._poller.poll(timeout_s)
         self.wake.clear()
         events: list[Any] = list(self.bulk.events())
@@ -78,8 +74,8 @@ class End:
     def pull(self, nbytes: int) -> None:
         """Pull one object from the source."""
         self._number += 1
-        identity = self._number.to_bytes(16, "big")
-        self.bulk.want(identity, nbytes, [SOURCE], Purpose.GET)
+        object_id = self._number.to_bytes(16, "big")
+        self.bulk.want(object_id, nbytes, [SOURCE], Purpose.GET)
         while True:
             for event in self.serve():
                 if isinstance(event, Arrived):
@@ -88,7 +84,6 @@ class End:
                     raise RuntimeError(event.reason)
 
     def close(self) -> None:
-        """Stop the thread, unmap."""
         self.bulk.close()
         self._poller.close()
         self.wake.close()
@@ -104,7 +99,7 @@ def _program(*arguments: object) -> subprocess.Popen[bytes]:
 
 
 def _source(nbytes: str, folder: str) -> None:
-    """The other process of a transfer: serves until its standard input ends; echoes on the side."""
+    """Serve the object and echo control messages until stdin is closed."""
     end = End(SOURCE, int(nbytes), folder)
     context: zmq.Context[Any] = zmq.Context()
     echo = context.socket(zmq.ROUTER)
@@ -132,7 +127,7 @@ def _source(nbytes: str, folder: str) -> None:
 
 
 def _bare_sender(port: str, nbytes: str, folder: str) -> None:
-    """Push chunks as fast as ZeroMQ takes them, once for every message that comes."""
+    """Push the object's chunks at full speed, once for each request."""
     context: zmq.Context[Any] = zmq.Context()
     socket = context.socket(zmq.DEALER)
     if folder:
@@ -150,7 +145,7 @@ def _bare_sender(port: str, nbytes: str, folder: str) -> None:
 
 
 class Bare:
-    """The least that moves an object: no credit, no names, one ROUTER that receives chunks."""
+    """The baseline: a ROUTER that receives chunks, without flow control or object ids."""
 
     def __init__(self, nbytes: int, folder: str = "") -> None:
         self.nbytes = nbytes
@@ -158,7 +153,7 @@ class Bare:
         self._socket = self._context.socket(zmq.ROUTER)
         if folder:
             secure_server(self._socket, ClusterKeys.load(folder).pair(Role.NODE))
-            self._socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 0)  # Nobody is asked who is a member.
+            self._socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 0)  # There is no ZAP handler.
         self._socket.setsockopt(zmq.RCVHWM, 8)
         port = self._socket.bind_to_random_port("tcp://127.0.0.1")
         self._process = _program("bare", port, nbytes, folder)
@@ -173,7 +168,6 @@ class Bare:
             self._socket.recv_into(self._view[start : start + CHUNK])
 
     def close(self) -> None:
-        """End the sender."""
         self._socket.send_multipart([self._who, b"quit"])
         self._process.communicate(timeout=measuring.WAIT_S)
         self._context.destroy(0)
@@ -196,19 +190,18 @@ class Pair:
         self._echo.connect(f"tcp://127.0.0.1:{port}")
 
     def round_trip(self) -> None:
-        """Send a small message to the other process's loop and wait for it to come back."""
+        """Send a small message to the other process's event loop, and wait for the echo."""
         self._echo.send(b"x" * 100)
         self._echo.recv()
 
     def close(self) -> None:
-        """End both."""
         self._context.destroy(0)
         self._process.communicate(timeout=measuring.WAIT_S)
         self.end.close()
 
 
 def _rates(mib: int, rounds: int, folder: str) -> Row:
-    """Return GB/s of both, taken in turns so that a busy moment falls on both."""
+    """Return the bandwidth of zray and of the baseline, measured alternately."""
     nbytes = mib * CHUNK
     bare, pair = Bare(nbytes, folder), Pair(nbytes, folder)
     try:
@@ -216,7 +209,7 @@ def _rates(mib: int, rounds: int, folder: str) -> Row:
         for number in range(rounds + 1):
             raw = measuring.elapsed_s(bare.pull)
             ours = measuring.elapsed_s(lambda: pair.end.pull(nbytes))
-            if number:  # The first warms up.
+            if number:  # The first round is a warm-up.
                 samples["bare"].append(raw)
                 samples["zray"].append(ours)
     finally:
@@ -233,13 +226,13 @@ def _rates(mib: int, rounds: int, folder: str) -> Row:
 
 
 def _latency(nbytes: int, seconds: float) -> list[Row]:
-    """Return round trips of a control message, alone and while objects are pulled."""
+    """Return the round trips of a control message, without and with concurrent transfers."""
     pair = Pair(nbytes)
     rows: list[Row] = []
     try:
         pair.end.pull(nbytes)
         alone = measuring.latency(pair.round_trip, seconds)
-        rows.append({"beside": "nothing", "p50 µs": alone.p50_us, "p99 µs": alone.p99_us})
+        rows.append({"load": "none", "p50 µs": alone.p50_us, "p99 µs": alone.p99_us})
         over = threading.Event()
 
         def keep_pulling() -> None:
@@ -251,14 +244,13 @@ def _latency(nbytes: int, seconds: float) -> list[Row]:
         busy = measuring.latency(pair.round_trip, seconds)
         over.set()
         thread.join()
-        rows.append({"beside": "objects pulled", "p50 µs": busy.p50_us, "p99 µs": busy.p99_us})
+        rows.append({"load": "object transfers", "p50 µs": busy.p50_us, "p99 µs": busy.p99_us})
     finally:
         pair.close()
     return rows
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     keys = ClusterKeys.create(str(bench.folder / "keys")).directory
     rounds = 5 if bench.quick else 15
     speeds = []
@@ -272,15 +264,17 @@ def measure(bench: Bench) -> list[Curve]:
             size="MiB",
             plotted=("GB/s", "raw GB/s"),
             unit="GB/s",
-            note="Raw is ZeroMQ pushing the same chunks without asking who wants them. Ratio: of "
-            "the medians.",
+            note=(
+                "Raw: bare ZeroMQ pushes the same chunks without flow control. The ratio"
+                " compares the medians."
+            ),
         )
         for mib in bench.sizes(1, 64, 256, quick=64):
             speed.add(_rates(mib, rounds * 4 if mib == 1 else rounds, folder))
         speeds.append(speed)
     control = Curve(
         "control",
-        "A control message while objects move",
+        "A control message during transfers",
         note="Round trip of 100 bytes through the loop of the node that sends the objects.",
     )
     for row in _latency(64 * CHUNK, bench.seconds(2.0)):

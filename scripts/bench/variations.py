@@ -1,9 +1,4 @@
-"""Variations: what programs really pass with a call, next to the plain call.
-
-What    The same tiny work, asked for in all ordinary ways: with refs, arrays, keywords, values of
-        the program's classes, options; each beside a plain task of the same moment.
-Never   measures what one call costs in itself: see calls.py.
-"""
+"""Variations: ordinary kinds of arguments and options, compared with a plain task."""
 
 from __future__ import annotations
 
@@ -30,33 +25,32 @@ from zray.testing import Cluster
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 TITLE = "Variations"
-ABOUT = """Nobody writes only `f.remote(1)`. Each row is the same work asked for in another ordinary
-way, next to a plain task of the same moment. The alarm marks a cliff: five plain tasks for each
-task in the row, plus the time that bare processes need to move its bytes. A row that waits for each
-answer is compared with a synchronous plain task. An alarm is no target. The run fails if a row
-exceeds its alarm by more than the noise of a shared machine, which is taken as 50 %."""
+ABOUT = """Each row does the same trivial work with a different kind of argument or option, and is
+compared with a plain task. A row that waits for each reply is compared with a synchronous task. The
+alarm threshold marks a performance cliff: five plain tasks for each task in the row, plus the time
+that bare processes need to move its bytes. The run fails if a row exceeds its threshold by more
+than 50 %, which allows for noise."""
 
-BARE = """Ratio: to a plain task of zray. Arrays: two processes with pickle and pyzmq that get them
-from a third in batches, and do nothing else. There and back: plain tasks, whose arrays the program
-itself copies into shared memory and out of it, without any books. gather: of as many awaitable
-objects by asyncio alone."""
+BARE = """The ratio is to a plain zray task. The array rows use two processes with pickle and pyzmq
+that receive batches from a third. The row with argument and result uses plain tasks, and copies the
+arrays through shared memory by hand. The last row gathers plain asyncio awaitables."""
 CALLS = 4000
 ARRAYS = 12
-"""In a message of the bare pipeline: the quickest of those tried."""
+"""The arrays per message of the bare pipeline. This was the fastest of the sizes tried."""
 CLIFF = 5
 NOISE = 1.5
 NODES = 3
 WEIGHTS = 100_000
-"""Numbers of eight bytes: the policy of a rollout."""
+"""The number of 8-byte weights in a rollout's policy."""
 SMALL_WEIGHTS = 5000
 SCALE = np.ones(4)
-_BOTH_WAYS = "array of 40 kB, there and back"
+_BOTH_WAYS = "array of 40 kB as argument and result"
 _SLOT_BYTES = 40_000
 
 
 @dataclasses.dataclass
 class Step:
-    """What a program of its own passes on."""
+    """A user-defined value."""
 
     number: int
     name: str
@@ -64,72 +58,62 @@ class Step:
 
 @zray.remote
 def same(value: Any = 0, **_others: Any) -> Any:
-    """Return what was given."""
     return value
 
 
 @zray.remote
 def second(_first: Any, value: Any) -> Any:
-    """Return the small one of two arguments."""
     return value
 
 
 @zray.remote
 def third(_first: Any, _second: Any, value: Any) -> Any:
-    """Return the small one of three arguments."""
     return value
 
 
 @zray.remote
 def apply(function: Any, value: Any) -> Any:
-    """Call a function."""
     return function(value)
 
 
 @zray.remote
 def look_inside(refs: list[Any]) -> Any:
-    """Return the value of a ref in a list."""
     return zray.get(refs[0])
 
 
 @zray.remote
 def drop(_value: Any) -> None:
-    """Take something."""
+    """Discard the argument."""
 
 
 @zray.remote
 def make(count: int) -> Any:
-    """Return an array."""
     return np.zeros(count)
 
 
 @zray.remote
 def twice(value: Any) -> tuple[Any, Any]:
-    """Return two values."""
     return value, value
 
 
 @zray.remote
 class Same:
-    """The same in an actor."""
+    """An actor with the same trivial methods."""
 
     def call(self, value: Any = 0) -> Any:
-        """Return what was given."""
         return value
 
     def second(self, _first: Any, value: Any) -> Any:
-        """Return the small one of two arguments."""
         return value
 
 
 @zray.remote
 def fail(value: Any) -> Any:
-    """Raise an error."""
     raise ValueError(value)
 
 
 class RefusedError(Exception):
-    """An error of the program's own."""
+    """A user-defined exception."""
 
     def __init__(self, number: int, reason: Any) -> None:
         super().__init__(reason)
@@ -138,19 +122,18 @@ class RefusedError(Exception):
 
 @zray.remote
 def refuse(number: int) -> Any:
-    """Raise an error of the program's own."""
     raise RefusedError(number, "not this one")
 
 
 @zray.remote
 def refuse_step(number: int) -> Any:
-    """Raise an error that has a value of the program's class in it."""
+    """Raise an exception that contains a user-defined value."""
     raise RefusedError(number, Step(number, "not this one"))
 
 
 @zray.remote
 def refuse_from(number: int) -> Any:
-    """Raise an error that another one has led to."""
+    """Raise a chained exception."""
     try:
         raise RefusedError(number, "not this one")
     except RefusedError as error:
@@ -159,7 +142,7 @@ def refuse_from(number: int) -> Any:
 
 @dataclasses.dataclass
 class Settings:
-    """What a program tells its tasks."""
+    """A configuration with a default factory."""
 
     rate: float = 0.1
     sizes: list[int] = dataclasses.field(default_factory=lambda: [64, 64])
@@ -167,31 +150,30 @@ class Settings:
 
 @dataclasses.dataclass
 class Reading:
-    """Of a class whose method uses an array of the program."""
+    """A value whose class refers to a global array."""
 
     value: float
 
     def scaled(self) -> Any:
-        """Return it in the units of the program."""
         return SCALE * self.value
 
 
 for _cls in (Step, Settings, Reading, RefusedError):
-    # Where programs have theirs: no worker can import them, nor their methods.
+    # Make the classes look like a script's, so that they are pickled by value.
     for _own in (_cls, *filter(inspect.isfunction, vars(_cls).values())):
         _own.__module__ = "__main__"
 
 
 class Variation(NamedTuple):
-    """One way to ask.
+    """One way of making a call.
 
     Args:
-        what: in words.
-        run: makes so many calls, and has their values.
-        share: of the calls of other rows.
-        tasks: in each call.
-        nbytes: that each call moves between processes.
-        waits: each call costs a round trip, or raises.
+        what: the row's label.
+        run: makes the given number of calls and waits for their values.
+        share: the number of calls, relative to the other rows.
+        tasks: the tasks per call.
+        nbytes: the bytes that each call moves between processes.
+        waits: whether each call costs a round trip or raises an exception.
     """
 
     what: str
@@ -218,10 +200,10 @@ async def _gather(count: int) -> None:
 
 
 async def _some_at_a_time(count: int) -> None:
-    room = asyncio.Semaphore(200)
+    semaphore = asyncio.Semaphore(200)
 
     async def one(item: int) -> None:
-        async with room:
+        async with semaphore:
             await same.remote(item)
 
     await asyncio.gather(*map(one, range(count)))
@@ -246,7 +228,7 @@ def _chains(count: int) -> None:
 
 @zray.remote
 def ask(count: int) -> Any:
-    """Return the sum of what tasks return."""
+    """Return the sum of the results of nested tasks."""
     return sum(zray.get([same.remote(item) for item in range(count)]))
 
 
@@ -267,7 +249,7 @@ def _threads(count: int) -> None:
 
 
 def _with_refs(weights: Any) -> Iterator[Variation]:
-    """Yield the tasks that take objects."""
+    """Yield the variations that take references."""
     others: Any = zray.put(np.ones(WEIGHTS))
     layers: Any = zray.put({layer: np.ones(WEIGHTS // 4) for layer in "abcd"})
     middle: Any = zray.put(np.ones(SMALL_WEIGHTS))
@@ -277,16 +259,18 @@ def _with_refs(weights: Any) -> Iterator[Variation]:
     yield Variation("ref to 40 kB", _all(lambda i: second.remote(middle, i)))
     passed_on: Any = zray.put(np.ones(SMALL_WEIGHTS))
     zray.get(second.remote([passed_on], 0))
-    yield Variation("the same, once in a list", _all(lambda i: second.remote(passed_on, i)))
+    yield Variation(
+        "ref to 40 kB that was once in a list", _all(lambda i: second.remote(passed_on, i))
+    )
     yield Variation(
         "rollout with shared weights (a ref to 800 kB)",
         _all(lambda i: second.remote(weights, i)),
     )
     yield Variation("ref to a dict of four arrays", _all(lambda i: second.remote(layers, i)))
-    yield Variation("ref by name", _all(lambda i: same.remote(i, weights=weights)))
+    yield Variation("ref as a keyword argument", _all(lambda i: same.remote(i, weights=weights)))
     yield Variation("ref beside a dict", _all(lambda i: third.remote(weights, {"a": i}, i)))
     yield Variation("two refs to 800 kB", _all(lambda i: third.remote(weights, others, i)))
-    yield Variation("one of two refs, in turn", _all(lambda i: second.remote(both[i % 2], i)))
+    yield Variation("two alternating refs", _all(lambda i: second.remote(both[i % 2], i)))
     yield Variation("result of another task", _all(lambda i: same.remote(same.remote(i))), tasks=2)
     yield Variation("ref in a list", _all(lambda i: second.remote([weights], i)))
     yield Variation(
@@ -310,23 +294,23 @@ def _rounds(weights: Any, count: int) -> None:
 
 
 def _variations() -> Iterator[Variation]:
-    """Yield all of them, the refs and actors they need alive as long."""
+    """Yield all variations, and keep their references and actors alive meanwhile."""
     weights: Any = zray.put(np.ones(WEIGHTS))
     middle: Any = zray.put(np.ones(SMALL_WEIGHTS))
     actor: Any = Same.remote()
     zray.get(actor.call.remote())
     yield Variation("keyword argument", _all(lambda i: same.remote(value=i)))
     yield Variation("value of a dataclass", _all(lambda i: drop.remote(Step(i, "x"))))
+    yield Variation("dataclass with a default factory", _all(lambda _: drop.remote(Settings())))
     yield Variation(
-        "dataclass with a list, made by its factory", _all(lambda _: drop.remote(Settings()))
+        "dataclass whose class uses a global array", _all(lambda i: drop.remote(Reading(i)))
     )
-    yield Variation("one whose class uses an array", _all(lambda i: drop.remote(Reading(i))))
     yield Variation("dict", _all(lambda i: drop.remote({"seed": i, "rate": 0.1})))
     yield from _with_refs(weights)
     yield Variation("lambda", _all(lambda i: apply.remote(lambda x: x + 1, i)))
     yield Variation("closure", _all(lambda i: apply.remote(lambda x: x + i, i)))
     yield Variation(
-        "task of a function made for it", _all(lambda i: zray.remote(lambda: i).remote())
+        "a new remote function for each task", _all(lambda i: zray.remote(lambda: i).remote())
     )
     yield Variation("array of 1 kB", _all(lambda _: drop.remote(np.zeros(128))), nbytes=1000)
     yield Variation(
@@ -380,15 +364,13 @@ def _variations() -> Iterator[Variation]:
 def _ways_to_wait() -> Iterator[Variation]:
     yield Variation("wait, 32 at a time", _waits)
     yield Variation("await asyncio.gather", lambda count: asyncio.run(_gather(count)))
-    yield Variation(
-        "the same, 200 at a time", lambda n: asyncio.run(_some_at_a_time(n)), waits=True
-    )
+    yield Variation("await, 200 at a time", lambda n: asyncio.run(_some_at_a_time(n)), waits=True)
     yield Variation("future() of each", _futures)
     yield Variation("task in a chain of three", _chains)
     yield Variation("error, raised and caught", _errors(fail), 0.25, waits=True)
-    yield Variation("the same of the program's own class", _errors(refuse), 0.25, waits=True)
-    yield Variation("one with a value of a dataclass", _errors(refuse_step), 0.25, waits=True)
-    yield Variation("one that another has led to", _errors(refuse_from), 0.25, waits=True)
+    yield Variation("user-defined exception", _errors(refuse), 0.25, waits=True)
+    yield Variation("exception that contains a dataclass", _errors(refuse_step), 0.25, waits=True)
+    yield Variation("chained exception", _errors(refuse_from), 0.25, waits=True)
     yield Variation("tasks that wait for nine others each", _nested, 0.25, waits=True)
     yield Variation("8 threads, one task at a time", _threads, 0.5, waits=True)
 
@@ -410,7 +392,7 @@ def _read(path: str, slot: int) -> Any:
 
 @zray.remote
 def same_by_hand(path: str, slot: int) -> int:
-    """Write the array of one slot to the next one."""
+    """Copy the array in one slot to the next slot."""
     return _write(path, slot + 1, _read(path, slot))
 
 
@@ -420,7 +402,7 @@ def _by_hand(path: str, count: int) -> list[Any]:
 
 
 def _floors(take: limits.Pipeline, make: limits.Pipeline) -> Iterator[Variation]:
-    """Yield what the dearest of them cost without zray."""
+    """Yield the most expensive variations, implemented without zray."""
 
     async def gather(count: int) -> None:
         waiting: list[asyncio.Future[int]] = []
@@ -441,7 +423,7 @@ def _floors(take: limits.Pipeline, make: limits.Pipeline) -> Iterator[Variation]
 
 
 class _Awaitable:
-    """As a ref is: a future is made when somebody awaits it."""
+    """An awaitable that, like a reference, creates its future when it is awaited."""
 
     def __init__(self, waiting: list[asyncio.Future[int]]) -> None:
         self._waiting = waiting
@@ -453,23 +435,24 @@ class _Awaitable:
 
 
 def _between_nodes() -> Iterator[Variation]:
-    """Yield those that take several nodes; the driver's own is one of them."""
+    """Yield the variations that need several nodes."""
     weights: Any = zray.put(np.ones(WEIGHTS))
     here = zray.get_runtime_context().get_node_id()
-    elsewhere = next(node["NodeID"] for node in zray.nodes() if node["NodeID"] != here)
-    there = NodeAffinitySchedulingStrategy(elsewhere, soft=False)
+    remote_node = next(node["NodeID"] for node in zray.nodes() if node["NodeID"] != here)
+    there = NodeAffinitySchedulingStrategy(remote_node, soft=False)
     actor: Any = Same.options(scheduling_strategy=there).remote()
     zray.get(actor.call.remote())
     spread, spread_second = (each.options(scheduling_strategy="SPREAD") for each in (same, second))
     yield Variation("SPREAD", _all(spread.remote))
     yield Variation("ref to 800 kB", _all(lambda i: second.remote(weights, i)))
     yield Variation("both", _all(lambda i: spread_second.remote(weights, i)))
-    yield Variation("call of an actor elsewhere", _all(actor.call.remote))
+    yield Variation("call of a remote actor", _all(actor.call.remote))
     yield Variation(
-        "the same with a ref to 800 kB", _all(lambda i: actor.second.remote(weights, i))
+        "call of a remote actor with a ref to 800 kB",
+        _all(lambda i: actor.second.remote(weights, i)),
     )
     yield Variation(
-        "the same, one call at a time",
+        "synchronous call of a remote actor",
         lambda count: [zray.get(actor.call.remote(item)) for item in range(count)],
         0.05,
         tasks=2,
@@ -485,14 +468,14 @@ def _synchronous(count: int) -> None:
 def _fill(
     curve: Curve, variations: Iterator[Variation], bench: Bench, byte_us: float | None = None
 ) -> Curve:
-    """Measure each variation in turns with the plain task. Without `byte_us` there is no alarm."""
+    """Measure each variation alternately with the plain task. Without `byte_us` there is no alarm."""
     calls = CALLS // 10 if bench.quick else CALLS
     turns = 2 if bench.quick else 4
     for variation in variations:
         plain = (_synchronous, calls // 20) if variation.waits else (_all(same.remote), calls)
         count = max(8, int(calls * variation.share))
         costs_us = [float("inf"), float("inf")]
-        for _ in range(turns + 1):  # The first one warms up, and never is the best.
+        for _ in range(turns + 1):  # The first round is a warm-up.
             for at, (run, many) in enumerate((plain, (variation.run, count))):
                 taken_us = measuring.elapsed_s(lambda run=run, many=many: run(many)) * 1e6
                 costs_us[at] = min(costs_us[at], taken_us / many)
@@ -510,12 +493,11 @@ def _fill(
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
-    note = "Ratio: to a plain task of the same moment, the best of a few turns each."
-    alone = Curve("one-driver", "One driver, one kind of call", note=note)
+    note = "The ratio is to a plain task. Each is the best of a few alternating runs."
+    alone = Curve("one-driver", "One node", note=note)
     with zray.init("local", num_cpus=NUM_CPUS, resources={"thing": 100}, log_to_driver=False):
         measuring.wait_until(lambda: idle_workers() >= NUM_CPUS, "the first workers")
-        bare = Curve("without-zray", "What the same takes without zray", note=BARE)
+        bare = Curve("without-zray", "The same work without zray", note=BARE)
         with (
             limits.Pipeline(bench.folder, "take") as take,
             limits.Pipeline(bench.folder, "make") as make,
@@ -523,7 +505,7 @@ def measure(bench: Bench) -> list[Curve]:
             _fill(bare, _floors(take, make), bench)
         byte_us = number(bare.rows[0]["µs"]) / _SLOT_BYTES
         _fill(alone, _variations(), bench, byte_us)
-    together = Curve("three-nodes", "The same on three nodes of this machine", note=note)
+    together = Curve("three-nodes", "Three nodes on one machine", note=note)
     with Cluster() as cluster:
         for _ in range(NODES):
             cluster.add_node(num_cpus=NUM_CPUS)
@@ -534,7 +516,7 @@ def measure(bench: Bench) -> list[Curve]:
 
 
 def missed(curves: list[Curve]) -> str:
-    """Return the rows that cost so much that the run has failed; "" where there is none."""
+    """Return the rows that exceed their alarm by more than the noise, or ""."""
     return "; ".join(
         f"{row['what']}: {number(row['µs']):.0f} µs, and the alarm is {number(row['alarm µs']):.0f}"
         for curve in curves

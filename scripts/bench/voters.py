@@ -1,9 +1,6 @@
-"""Voters of the GCS: what does a write cost that a majority has on disk?
+"""Voters: the cost of a GCS write that a quorum has synced.
 
-What    The log alone, one voter, and three that speak through their nodes, all on this machine and
-        its one disk; beside them a bare LMDB commit of one put. They take turns, so that a disk
-        that is slow for a while is slow for all.
-Never   leaves a process behind.
+The variants alternate, so that a temporarily slow disk affects all alike.
 """
 
 from __future__ import annotations
@@ -26,22 +23,21 @@ from zray.launch.admin_client import Observer
 from zray.testing import Cluster
 
 TITLE = "Three voters"
-ABOUT = """With three voters a write is answered when two of them have it on disk. What it takes
-is measured in bare LMDB commits of one put, since disks differ. Here all three share one disk and
-two CPUs, which three machines do not."""
+ABOUT = """With three voters, a write is acknowledged after two of them have synced it. Disks
+differ, so the cost is expressed in bare LMDB commits of one put. Here all three voters share one
+disk and two CPUs, which three machines would not."""
 ROUNDS = 8
 VALUE = b"v" * 100
 BODY_BYTES = 212
-"""Of an entry with one such value."""
+"""The size of a log entry with one such value."""
 
 Turn = Callable[[], object]
 
 
 def measure(bench: Bench) -> list[Curve]:
-    """Answer the question."""
     part_s = bench.seconds(4.0) / ROUNDS
-    one_by_one = Curve("write", "One write after the other", note="Ratio: to a bare commit.")
-    many = Curve("many", "Many writes under way", note="Ratio: to the rate of bare commits.")
+    one_by_one = Curve("write", "Sequential writes", note="The ratio is to a bare commit.")
+    many = Curve("many", "Pipelined writes", note="The ratio is to the rate of bare commits.")
     with (
         _bare(bench.folder) as commit,
         _log(bench.folder) as append,
@@ -95,7 +91,7 @@ def _put(asker: Asker) -> Turn:
 
 @contextmanager
 def _three_voters() -> Generator[str, None, None]:
-    """Start three nodes that have the tables; gives where the leader's process is reached."""
+    """Start three voters, and yield the leader's endpoint."""
     with Cluster() as cluster:
         for _ in range(3):
             cluster.add_node(voter=bool(cluster.nodes))
@@ -104,5 +100,5 @@ def _three_voters() -> Generator[str, None, None]:
         with Observer(head) as observer:
             while sum(row["role"] != "learner" for row in observer.voters()) < len(cluster.nodes):
                 if time.monotonic() > deadline:
-                    raise TimeoutError("the nodes have not got their votes")
+                    raise TimeoutError("the learners were not promoted to voters")
         yield json.loads(Path(head, "cluster-gcs", "gcs.json").read_text())["endpoint"]

@@ -1,11 +1,9 @@
-"""Runs every test, in three processes of pytest at a time, and says what came of them.
+"""Runs a test suite in three concurrent pytest processes, for scripts/test.
 
-What    A part is some files of one folder. Two parts at a time start nodes, and wait for most of
-        their time: for processes, leases, deadlines. Beside them runs one that computes, at a low
-        priority: it uses what those leave of the CPUs. Whoever is done takes the next part.
-        What failed is known to ``scripts/test --last-failed``, whichever process ran it.
-Caller  scripts/test without arguments.
-Never   ends before all of them have ended, which Ctrl-C and SIGTERM ask them to.
+The suite is divided into parts, each a few files of one directory. Two processes run parts that
+start nodes and mostly wait. The third runs CPU-bound parts at a low priority. Failures are recorded
+for ``scripts/test --last-failed``. Ctrl-C and SIGTERM are forwarded, and this program waits for all
+processes to clean up.
 """
 
 from __future__ import annotations
@@ -26,15 +24,16 @@ from tests.slow import is_slow
 
 ROOT = Path(__file__).parents[2]
 COMPUTING = ("actors", "brokers", "property", "sim", "typing")
-"""Folders of tests that compute, and hardly wait."""
+"""The directories of CPU-bound tests."""
 _WAITING_AT_ONCE = 2
 _AT_ONCE = 3
 LONG = ("cluster", "differential", "faults", "multinode", "whitebox")
-"""Folders whose tests take long: their parts are small, and come last, so that all end together."""
+"""The directories of long tests. Their parts are small and run last, so that all processes finish
+together."""
 _FILES, _FILES_OF_LONG = 40, 6
-"""Of a part at most: each costs a second to begin."""
+"""The most files in a part. Each part costs a second to start."""
 _LIMIT_S = 600
-"""For each test that computes: the others may keep the CPUs for long."""
+"""The timeout of a CPU-bound test, which the other processes may starve for a while."""
 _POLL_S = 0.1
 _FAILED = "v/cache/lastfailed"
 _SLOW_TEST = re.compile(r"mark\.slow|\.TestCase\b")
@@ -45,11 +44,11 @@ _INTERRUPTED, _BROKEN, _NO_TESTS = 2, 3, 5
 
 @dataclass(frozen=True)
 class Part:
-    """What one process of pytest runs.
+    """The test files that one pytest process runs.
 
     Args:
-        files: of tests, as paths below the root of the project.
-        computes: whether it leaves the CPUs to others.
+        files: paths relative to the project's root.
+        computes: whether the tests are CPU-bound, and therefore run at a low priority.
     """
 
     files: tuple[str, ...]
@@ -69,8 +68,8 @@ def _is_in_suite(root: Path, path: Path, *, slow: bool) -> bool:
 
 def parts_of(root: Path, computing: Collection[str], *, slow: bool) -> list[Part]:
     """Divide the files of the fast or the slow suite into parts."""
-    found = (path.relative_to(root) for path in (root / "tests").rglob("test_*.py"))
-    files = sorted(path for path in found if "node_modules" not in path.parts)
+    paths = (path.relative_to(root) for path in (root / "tests").rglob("test_*.py"))
+    files = sorted(path for path in paths if "node_modules" not in path.parts)
     files = [path for path in files if _is_in_suite(root, path, slow=slow)]
     parts: list[Part] = []
     for folder, group in groupby(files, lambda path: path.parts[1]):
@@ -82,7 +81,7 @@ def parts_of(root: Path, computing: Collection[str], *, slow: bool) -> list[Part
 
 
 class Run:
-    """One process of pytest, whose output and cache are in files of their own."""
+    """One pytest process, with its own log and cache."""
 
     def __init__(self, root: Path, part: Part, kept: Path) -> None:
         self.part, self._kept, self._began = part, kept, time.monotonic()
@@ -93,7 +92,7 @@ class Run:
         if part.computes:
             command.append(f"--timeout={_LIMIT_S}")
         with open(kept / "log", "wb") as log:
-            # A terminal's Ctrl-C reaches it through Runs.stop() alone, and so once.
+            # A separate process group receives Ctrl-C only once, from Runs.stop().
             self.process = subprocess.Popen(
                 [*command, *part.files],
                 cwd=root,
@@ -109,14 +108,14 @@ class Run:
         return set(json.loads(path.read_text())) if path.exists() else set()
 
     def status(self) -> int:
-        """Return its exit status. Where it says that tests failed, and names none, it died."""
+        """Return the exit status. Status 1 without any failed test means that pytest crashed."""
         code = self.process.returncode
         if code == _NO_TESTS:
             return 0  # All of its tests are in the other suite.
         return _BROKEN if code == 1 and not self.failed() else code
 
     def tell(self) -> None:
-        """Print what it has printed."""
+        """Print the process's output."""
         took_s = time.monotonic() - self._began
         print(f"\n── {self.part}: {took_s:.0f} s, status {self.status()}", flush=True)
         sys.stdout.buffer.write((self._kept / "log").read_bytes())
@@ -124,7 +123,7 @@ class Run:
 
 
 class Runs:
-    """Processes of pytest: as many at a time as do not disturb each other."""
+    """Schedules the pytest processes."""
 
     def __init__(self, root: Path, parts: Iterable[Part], kept: Path) -> None:
         self._root, self._kept = root, kept
@@ -134,14 +133,14 @@ class Runs:
         self.ended: list[Run] = []
 
     def stop(self, *_signal: object) -> None:
-        """Have those that run clean up and end; begin no more."""
+        """Interrupt the running processes, and start no more."""
         self._is_over = True
         for run in self._running:
             if run.process.poll() is None:
                 run.process.send_signal(signal.SIGINT)
 
     def finish(self) -> None:
-        """Run all parts to their end, and print what each of them says when it is done."""
+        """Run all parts, and print the output of each when it finishes."""
         while True:
             while not self._is_over and (part := self._next()) is not None:
                 self.left.remove(part)
@@ -158,7 +157,9 @@ class Runs:
                 run.tell()
 
     def _next(self) -> Part | None:
-        """Return what may begin now. Where nothing is left that waits, more of them compute."""
+        """Return the part that may start now. CPU-bound parts fill the slots that no other part
+        needs.
+        """
         if len(self._running) == _AT_ONCE:
             return None
         waiting, computing = (
@@ -171,30 +172,28 @@ class Runs:
 
 
 def verdict(codes: Sequence[int]) -> int:
-    """Return the exit status for several: 1 says that tests failed, and nothing worse happened."""
+    """Combine exit statuses. The result is 1 only if tests failed and nothing worse happened."""
     worse = [code for code in codes if code not in (0, 1)]
     return worse[0] if worse else max(codes)
 
 
 def note_failed(cache: Path, ended: Iterable[Run]) -> list[str]:
-    """Write what failed to the cache that --last-failed reads, and return it.
+    """Record the failed tests in the cache that --last-failed reads, and return them.
 
-    Args:
-        cache: folder of that cache; what it says of files that have not run to their end stays.
-        ended: those that have ended.
+    Earlier entries are kept for files that did not run to completion.
     """
     path = cache / _FAILED
     known = json.loads(path.read_text()) if path.exists() else {}
     ran = {file for run in ended if run.status() in (0, 1) for file in run.part.files}
-    found = sorted(test for run in ended for test in run.failed())
-    failed = [test for test in known if test.partition("::")[0] not in ran] + found
+    new_failures = sorted(test for run in ended for test in run.failed())
+    failed = [test for test in known if test.partition("::")[0] not in ran] + new_failures
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(dict.fromkeys(failed, True), indent=2))
-    return found
+    return new_failures
 
 
 def run_all(root: Path, computing: Collection[str], *, slow: bool = False) -> int:
-    """Run all tests below root/tests; those of some of its folders compute."""
+    """Run the suite below root/tests. ``computing`` names the directories of CPU-bound tests."""
     with tempfile.TemporaryDirectory() as kept:
         runs = Runs(root, parts_of(root, computing, slow=slow), Path(kept))
         for signum in (signal.SIGINT, signal.SIGTERM):

@@ -1,13 +1,12 @@
-# Makes the project's own environments, each once. Sourced by scripts/*, never run.
+# Creates the project's virtual environments. The other scripts source this file.
 #
-# What    ensure_environment EXTRA… leaves $python, an interpreter with zray and those extras.
-#         use_releases newest|oldest, before it: in an environment of its own, beside .venv.
-# Caller  scripts/{check,test,bench,demo,docs,sim,versions} and .ci/run, after sourcing this file.
-# Never   touches an environment outside the project, active or not; answers a prompt.
+#   ensure_environment EXTRA…     sets $python to an interpreter with zray and those extras
+#   use_releases newest|oldest    selects a separate environment; call it first
 #
-# .venv has the releases that scripts/lib/versions.txt names, so that nobody else's release changes
-# what a commit does. A second run costs one cksum: each installed extra leaves a stamp that names
-# the files it was installed from. The stamp is written last, so an interrupted run installs again.
+# .venv has the releases pinned in scripts/lib/versions.txt, so that a commit behaves the same at
+# any time. Each installed extra leaves a stamp with a checksum of its inputs, which makes a second
+# run cheap. The stamp is written last, so an interrupted installation is repeated. No environment
+# outside the project is touched.
 
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
@@ -27,7 +26,7 @@ usage() { sed -n '2,/^[^#]/{s/^# \{0,1\}//p;}' "$0"; }
 
 is_new_enough() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; }
 
-# A name on PATH proves nothing (pyenv keeps shims of versions that are switched off): run it.
+# Run each candidate, because pyenv keeps shims of disabled versions on PATH.
 find_python() {
   local candidate
   if [ -n "${ZRAY_PYTHON:-}" ]; then pythons=("$ZRAY_PYTHON"); fi
@@ -35,7 +34,7 @@ find_python() {
     if is_new_enough "$candidate"; then printf '%s\n' "$candidate"; return; fi
   done
   [ -z "${ZRAY_PYTHON:-}" ] ||
-    die "ZRAY_PYTHON=$ZRAY_PYTHON is no Python 3.11 or newer: $("$ZRAY_PYTHON" --version 2>&1)"
+    die "ZRAY_PYTHON=$ZRAY_PYTHON is not Python 3.11 or newer: $("$ZRAY_PYTHON" --version 2>&1)"
   die "zray needs Python 3.11 or newer; found $(python3 --version 2>&1 || echo none)." \
     "Install one, or name one: ZRAY_PYTHON=/path/to/python3.12 $0"
 }
@@ -48,7 +47,7 @@ use_releases() {
   if [ "$1" = oldest ]; then pythons=(python3.11 python3.12 python3) pythons_for_uv=3.11; fi
 }
 
-# An environment of another Python than the one asked for is made anew.
+# An environment that was created with a different ZRAY_PYTHON must be recreated.
 is_of_the_python_named() {
   [ -z "${ZRAY_PYTHON:-}" ] || [ "$(cat "$venv/.zray-python" 2>/dev/null)" = "$ZRAY_PYTHON" ]
 }
@@ -57,7 +56,7 @@ make_venv() {
   local base
   rm -rf "$venv"
   if command -v uv >/dev/null 2>&1; then
-    # --seed adds pip, so that the environment can be mended where uv is not.
+    # --seed adds pip, so that the environment can be repaired without uv.
     uv venv --quiet --seed --python "${ZRAY_PYTHON:-$pythons_for_uv}" "$venv" && return
     say "uv could not make an environment; trying python3 -m venv."
     rm -rf "$venv"
@@ -74,8 +73,7 @@ install() {
     die "installing ${*: -1} failed; see above. Nothing outside ${venv##*/} has changed."
 }
 
-# An isolated build would fetch the newest setuptools, whatever the releases say: the build uses the
-# one that is installed before.
+# An isolated build would fetch the newest setuptools and ignore the pins, so install it first.
 install_extras() {
   local chosen=(--constraint "$versions")
   say "Installing zray[$1] into ${venv##*/} …"
@@ -90,8 +88,8 @@ install_extras() {
 
 ensure_environment() {
   local extra stamp wanted missing=""
-  # One run at a time makes the environment: a second waits here, then finds it made. The lock is
-  # on a file that is always there, and closed before any child could inherit and keep it.
+  # The lock serializes concurrent runs. It is on a file that always exists, and no child process
+  # inherits it.
   exec 9<pyproject.toml
   if command -v flock >/dev/null 2>&1; then flock 9; fi
   if ! is_new_enough "$python" || ! is_of_the_python_named; then
@@ -101,7 +99,7 @@ ensure_environment() {
   wanted=$(cat pyproject.toml "$versions" | cksum)
   for extra in "$@"; do
     stamp="$venv/.zray-$extra"
-    # What is newest is asked anew by every run.
+    # With --newest, every run checks for new releases.
     if [ "$releases" = newest ] || [ "$(cat "$stamp" 2>/dev/null)" != "$wanted" ]; then
       missing="$missing${missing:+,}$extra"
     fi
@@ -111,8 +109,8 @@ ensure_environment() {
     for extra in ${missing//,/ }; do printf '%s\n' "$wanted" >"$venv/.zray-$extra"; done
   fi
   exec 9<&-
-  # pip compiles what it installs, but not a tree in editing; and with PYTHONDONTWRITEBYTECODE, which
-  # container images like to set, nobody does: every process would compile zray anew, 0.4 s of CPU.
+  # pip does not compile an editable install. With PYTHONDONTWRITEBYTECODE, which container images
+  # often set, every process would then spend 0.4 s compiling zray.
   "$python" -m compileall -q -j 0 zray brokers actors tests scripts ||
     say "zray could not be compiled ahead: processes start more slowly."
 }

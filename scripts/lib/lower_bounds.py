@@ -1,7 +1,6 @@
 """Prints the oldest releases that pyproject.toml allows, as constraints for pip and uv.
 
-What    `name>=1.2` becomes `name==1.2`, in the dependencies, the extras and the build's own.
-Never   says anything of what comes with them: those are the newest that fit.
+`name>=1.2` becomes `name==1.2`. Transitive dependencies are not constrained.
 """
 
 from __future__ import annotations
@@ -15,19 +14,19 @@ BOUND = re.compile(r"(?P<name>[\w.-]+)(\[.*\])?>=(?P<release>[\d.]+)$")
 
 
 def lower_bounds(project: dict[str, Any]) -> list[str]:
-    """Return a constraint for each requirement; ValueError names one without a lower bound."""
+    """Return a constraint for each requirement. Raise ValueError if one has no lower bound."""
     about = project["project"]
     groups = [project["build-system"]["requires"], about["dependencies"]]
     groups += about["optional-dependencies"].values()
-    found: dict[str, str] = {}
+    releases: dict[str, str] = {}
     for requirement in (each for group in groups for each in group):
         bound = BOUND.match(requirement)
         if bound is None:
             raise ValueError(f"{requirement!r} has no lower bound of the form name>=1.2")
-        release = found.setdefault(bound["name"], bound["release"])
+        release = releases.setdefault(bound["name"], bound["release"])
         if release != bound["release"]:
             raise ValueError(f"{bound['name']} has two lower bounds: {release}, {bound['release']}")
-    return [f"{name}=={release}" for name, release in found.items()]
+    return [f"{name}=={release}" for name, release in releases.items()]
 
 
 if __name__ == "__main__":

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from scripts.bench import run, summary, variations
-from scripts.bench.curve import Answer, Curve
+from scripts.bench.curve import Curve, Result
 from tests.house.sources import ROOT
 
 
-def answer(question: str, curve: str, *rows: dict[str, Any]) -> Answer:
-    return Answer(question, question, "", [Curve(curve, curve, rows=list(rows))], 1.0)
+def answer(question: str, curve: str, *rows: dict[str, Any]) -> Result:
+    return Result(question, question, "", [Curve(curve, curve, rows=list(rows))], 1.0)
 
 
 def call(what: str, **cells: Any) -> dict[str, Any]:
@@ -49,9 +49,9 @@ PAYLOAD = answer(
 )
 
 
-def cells(*answers: Answer, readme: bool = False) -> dict[str, list[str]]:
+def cells(*answers: Result) -> dict[str, list[str]]:
     """Return the table's rows by their first cell."""
-    lines = summary.table(answers, readme=readme).splitlines()[2:]
+    lines = summary.table(answers).splitlines()[2:]
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
     return {row[0]: row[1:] for row in rows}
 
@@ -77,15 +77,23 @@ def test_a_value_is_judged_by_itself_and_the_worst_counts_where_all_must_hold():
 def test_what_was_not_measured_has_no_row():
     assert set(cells(PAYLOAD)) == {"put of 1 MiB", "get of an array of any size"}
     assert summary.table([]) == ""
-    failed = Answer("calls", "Calls", "", [], 1.0, "it hung")
+    failed = Result("calls", "Calls", "", [], 1.0, "it hung")
     assert summary.table([failed]) == ""
 
 
-def test_the_readme_has_a_part_of_the_rows():
-    rates = answer("payload", "gb-s", {"bytes": 128 << 20, "put GB/s": 5.0, "ratio": 0.9})
-    assert "put of 128 MiB" in cells(rates)
-    assert "put of 128 MiB" not in cells(rates, CALLS, readme=True)
-    assert "task, synchronous" in cells(rates, CALLS, readme=True)
+def test_the_readme_shows_figures_and_ratios_but_no_verdicts():
+    results = [
+        CALLS,
+        answer("payload", "gb-s", {"bytes": 128 << 20, "put GB/s": 5.0, "ratio": 0.9}),
+        answer("remote_call", "remote-call", {"keys": "none", "p50 µs": 400.0, "ratio": 6.04}),
+        answer("startup", "once", {"what": "init()", "value": 300.0}),
+    ]
+    lines = summary.headlines(results).splitlines()
+    assert len(lines) == 2 + 6
+    assert "| an actor call and its reply | 80.0 µs | 1.6 × a bare ZeroMQ round trip |" in lines
+    assert "| `zray.init()` | 300 ms |  |" in lines
+    with pytest.raises(LookupError, match="startup"):
+        summary.headlines(results[:-1])
 
 
 def test_a_page_is_rewritten_between_its_marks_alone():
@@ -105,11 +113,11 @@ def test_the_readme_of_this_project_has_the_marks():
 
 
 def test_every_budget_belongs_to_a_question_and_every_question_explains_itself(capsys):
-    assert {budget.question for budget in summary.BUDGETS} <= set(run.QUESTIONS)
+    assert {target.benchmark for target in summary.TARGETS} <= set(run.BENCHMARKS)
     with pytest.raises(SystemExit):
         run.parsed(["--help"])
     told = capsys.readouterr().out.splitlines()
-    for name in run.QUESTIONS:
+    for name in run.BENCHMARKS:
         (line,) = [line for line in told if line.startswith(f"  {name} ")]
         assert len(line.split()) > 5, line
 
@@ -118,5 +126,5 @@ def test_the_rows_of_the_readme_are_not_written_from_half_of_the_questions(capsy
     with pytest.raises(SystemExit):
         run.parsed(["--readme", "calls"])
     assert "startup" in capsys.readouterr().err
-    assert run.parsed(["--readme", *summary.questions_of_readme()]).readme
+    assert run.parsed(["--readme", *summary.headline_benchmarks()]).readme
     assert run.parsed(["--readme"]).readme
