@@ -70,7 +70,7 @@ def _in_group(group: str, who: str, runs: str, largest_mb: int) -> None:
 
 
 def made_group(limit_mb: int) -> Path | None:
-    """Create a child cgroup (v1 or v2) with a memory limit. Return None if that is not permitted."""
+    """Create a child cgroup (v1 or v2) with a memory limit. Return None without permission."""
     for folder in cgroup_folders(Path("/"), "memory"):
         for name in ("memory.limit_in_bytes", "memory.max"):
             group = folder / f"zray-{os.getpid()}"

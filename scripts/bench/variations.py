@@ -468,7 +468,7 @@ def _synchronous(count: int) -> None:
 def _fill(
     curve: Curve, variations: Iterator[Variation], bench: Bench, byte_us: float | None = None
 ) -> Curve:
-    """Measure each variation alternately with the plain task. Without `byte_us` there is no alarm."""
+    """Measure each variation alternately with the plain task. `byte_us` enables the alarm."""
     calls = CALLS // 10 if bench.quick else CALLS
     turns = 2 if bench.quick else 4
     for variation in variations:
