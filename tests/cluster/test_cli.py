@@ -33,7 +33,7 @@ def test_help_states_the_exit_codes_and_version_the_version(place: Place) -> Non
     import zray
 
     done = place.run("--help")
-    assert all(text in done.stdout for text in ("Exit codes", "3 no node runs there"))
+    assert all(text in done.stdout for text in ("Exit codes", "3 no node is running"))
     assert place.run("--version").stdout == f"zray-node {zray.__version__}\n"
 
 

@@ -225,7 +225,7 @@ def test_without_the_token_in_a_frame_or_by_another_name_nothing_is_seen(
     parts = urlsplit(address)
     bare = f"http://{parts.netloc}/"
     tab.goto(bare)
-    until(tab, "document.getElementById('link').textContent === 'not let in'")
+    until(tab, "document.getElementById('link').textContent === 'not authorized'")
     assert "zray-node dashboard" in tab.locator("#notice").text_content()
     assert tab.evaluate("Boolean(shown.nodes)") is False
     tab.goto(address)  # In the same tab, where the browser itself sees no other page.
@@ -241,7 +241,7 @@ def test_without_the_token_in_a_frame_or_by_another_name_nothing_is_seen(
     connection.endheaders()
     answer = connection.getresponse()
     assert answer.status == 421
-    assert b"another name" in answer.read()
+    assert b"wrong host name" in answer.read()
     connection.close()
 
 

@@ -319,7 +319,7 @@ def test_a_gateway_ends_with_its_node(place: Place, shop: subprocess.Popen[str])
     ("arguments", "says", "code"),
     [
         (["--bind", "tcp://0.0.0.0:0", "--export", "a", "--keys", "none"], "no cluster keys", 1),
-        (["--bind", "localhost:7070", "--export", "a"], "is no address to bind", 2),
+        (["--bind", "localhost:7070", "--export", "a"], "is not a valid address to bind", 2),
         (["--bind", "tcp://127.0.0.1:0", "--export", "a._b"], "can't be exported", 2),
         (["--bind", "tcp://127.0.0.1:0", "--export", "a", "--allow", "b"], "MEMBER=ACTOR", 2),
         (["--bind", "tcp://127.0.0.1:0"], "export", 2),

@@ -131,7 +131,7 @@ def test_the_command_prints_a_tree_json_or_draws(node: Any, tmp_path: Any) -> No
     assert run(value.hex()).stdout.startswith(f"{value.hex()}  put() of driver")
     unknown = run("0" * 32)
     assert unknown.returncode == 1
-    assert "nobody knows what has made" in unknown.stderr
+    assert f"the lineage of {'0' * 32} is unknown" in unknown.stderr
 
 
 def test_what_is_no_object_is_refused_by_name(node: Any) -> None:

@@ -45,7 +45,7 @@ def test_each_call_is_shown_with_what_came_of_it(counter):
     *calls, state = found.stdout.splitlines()
     assert calls[0].split() == ["0", "__init__(10)", "->", "None"]
     assert calls[-1].split() == ["4", "add(3)", "->", "16"]
-    assert state == "the state behind that: total=16"
+    assert state == "the state after that: total=16"
 
 
 def test_changed_code_is_held_against_an_exported_journal(counter, tmp_path):
@@ -57,18 +57,18 @@ def test_changed_code_is_held_against_an_exported_journal(counter, tmp_path):
     changed.write_text(CLASS.format(change=" + (number == 3)"))
     differs = replay(exported, "--diff", f"{changed}:Counter")
     assert differs.returncode == 1
-    assert "4 add(3) -> 17  <- it had another outcome" in differs.stdout
+    assert "4 add(3) -> 17  <- the recorded result differs" in differs.stdout
     assert "add(4)" not in differs.stdout
 
 
 def test_who_has_no_journal_is_named(node):
     found = replay("nobody", "--dir", probes.node_directory())
     assert found.returncode == 2
-    assert "nobody: no actor with a journal is named so here" in found.stderr
+    assert "nobody: no actor with a journal on this node matches" in found.stderr
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="the fixture contains bytecode of 3.11")
 def test_a_journal_of_this_format_can_be_replayed_by_later_releases():
     found = replay(Path(__file__).with_name("format_1.journal"))
     assert found.returncode == 0, found.stderr
-    assert found.stdout.splitlines()[-1] == "the state behind that: total=20"
+    assert found.stdout.splitlines()[-1] == "the state after that: total=20"

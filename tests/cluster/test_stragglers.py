@@ -130,7 +130,7 @@ def test_people_see_what_ran_twice(own_node: Any, tmp_path: Path) -> None:
     assert "small (second run)" in names
     command = [*COMMAND, "status", "--dir", own_node.address]
     shown = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
-    assert "second runs" in shown
+    assert "speculative runs" in shown
     counts = ask("status")["scheduler"]["second_runs"]
     assert counts["begun"] >= counts["ended_first"] >= 1
     assert 0 < counts["share"] <= 0.05

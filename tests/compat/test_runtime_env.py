@@ -334,7 +334,7 @@ def test_packages_with_which_no_worker_could_begin_are_refused(tmp_path, cache):
         ({"working_dir": "/not/there"}, "does not exist"),
         ({"working_dir": "s3://bucket/project.zip"}, "download it first"),
         ({"conda": "mine"}, "name the packages with pip or uv"),
-        ({"worker_process_setup_hook": "set_up"}, "must say 'module.function'"),
+        ({"worker_process_setup_hook": "set_up"}, "must have the form 'module.function'"),
         ({"worker_process_setup_hook": threading.Lock().acquire}, "can't be sent to workers"),
         ({"image_uri": "mine"}, "start nodes in that image"),
         ({"pip": "no-requirements.txt"}, "can't be read"),

@@ -203,7 +203,7 @@ def test_nobody_joins_where_the_head_does_not_start(fleet):
         (("up", "hosts.txt", "--port"), "needs a value"),
         (("up", "hosts.txt", "--port", "6380; reboot"), "a port is a number"),
         (("up", "empty.txt"), "names no host"),
-        (("up", "dash.txt"), "is no host"),
+        (("up", "dash.txt"), "is not a host name"),
         (("keys", "hosts.txt", "--keys", "nowhere"), "has no keys.json"),
     ],
 )

@@ -43,5 +43,5 @@ def test_what_the_kernel_refuses_is_told_in_a_line_and_the_next_init_works(
     told = child.stdout.readline()
     faults.heal()
     out, err = child.communicate("\n", timeout=60)
-    assert "the kernel says" in told, err
+    assert "the kernel reports" in told, err
     assert out == "1\n0\n", err

@@ -59,7 +59,7 @@ def test_a_cluster_begins_anew_from_a_backup_or_from_what_one_node_has(place: Pl
     assert saved.returncode == 0, saved.stderr
     assert Path(file).stat().st_size > len(LARGE)
     again = ("start", "--head", "--restore", file, "--dir", str(place.folder / "anew"))
-    assert "goes on at" in refused(place, *again)
+    assert "is still running at" in refused(place, *again)
     assert "in use" in refused(place, "gcs", "recover", one["directory"])
     kill(one)
     assert "can be reached" in refused(place, "gcs", "recover", one["directory"])
@@ -67,7 +67,7 @@ def test_a_cluster_begins_anew_from_a_backup_or_from_what_one_node_has(place: Pl
     kill(two)
     recovered = place.run("gcs", "recover", one["directory"])
     assert recovered.returncode == 0, recovered.stderr
-    assert "What others have written after that is lost" in recovered.stdout
+    assert "Any later writes of the other voters are lost" in recovered.stdout
     look(start(place, "one", "--head")["directory"], anew="from one node")
     assert place.run("stop", "--all").returncode == 0
     other = start(place, "anew", "--head", "--restore", file)

@@ -57,7 +57,7 @@ def test_doctor_tries_the_way_in_before_a_node_is_started(place: Place) -> None:
     ports = [free_port(), free_port()]
     given = ("--port", str(ports[0]), "--bulk-port", str(ports[1]))
     found = doctor(place, "--head", *given)
-    assert "the head makes them" in found["keys"][0]["found"]
+    assert "the head creates them" in found["keys"][0]["found"]
     assert f"{ports[0]} is free" in found["port"][0]["found"]
     gone = doctor(place, "--join", f"127.0.0.1:{ports[0]}", ok=False)
     assert gone["keys"][0]["level"] == "failure"
@@ -68,9 +68,9 @@ def test_doctor_tries_the_way_in_before_a_node_is_started(place: Place) -> None:
     with_others = place.folder / "others"
     assert place.run("keygen", "--dir", str(with_others)).returncode == 0
     found = doctor(place, "--join", head["address"], "--keys", str(with_others), ok=False)
-    assert "no way into the node" in found["join"][0]["found"]
+    assert "cannot join the node" in found["join"][0]["found"]
     found = doctor(place, "--join", head["address"], "--keys", "none", ok=False)
-    assert "no way into the node" in found["join"][0]["found"]
+    assert "cannot join the node" in found["join"][0]["found"]
     assert place.run("stop", "--all").returncode == 0
     found = doctor(place, "--join", head["address"], ok=False)
     assert "connection refused" in found["join"][0]["found"]
@@ -91,7 +91,7 @@ def test_doctor_tells_of_ports_that_are_taken_and_of_ways_that_lead_elsewhere(
         elsewhere = doctor(place, *given)
         if host == "127.0.0.1":
             assert elsewhere["port"][0]["level"] == "warning"
-            assert "does not arrive here" in elsewhere["port"][0]["found"]
+            assert "do not arrive here" in elsewhere["port"][0]["found"]
 
 
 def test_doctor_follows_what_is_advertised_to_a_port_of_ours(place: Place) -> None:

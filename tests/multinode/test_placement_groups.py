@@ -179,7 +179,7 @@ def test_the_options_of_old_programs_do_the_same(three_nodes: Cluster):
     old = group_here.options(placement_group=group, placement_group_bundle_index=1)
     assert zray.get(old.remote(), timeout=WAIT_S) == group
     remove_placement_group(group)
-    with pytest.raises(OptionError, match="without a placement group"):
+    with pytest.raises(OptionError, match="needs a placement group"):
         here.options(placement_group_bundle_index=1)
 
 

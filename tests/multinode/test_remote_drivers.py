@@ -333,7 +333,7 @@ def test_nobody_there(no_leaks: Snapshot) -> None:
         taken.bind(("127.0.0.1", 0))
         port = taken.getsockname()[1]
         said = refused(f"zray://127.0.0.1:{port}", 10.0)
-    assert f"nobody answers at 127.0.0.1:{port}" in said
+    assert f"no node answers at 127.0.0.1:{port}" in said
     assert "zray-node status" in said
 
 
@@ -342,7 +342,7 @@ def test_somebody_else_there(standing: Cluster) -> None:
         other.bind(("127.0.0.1", 0))
         other.listen()
         said = refused(f"zray://127.0.0.1:{other.getsockname()[1]}", keys=standing.keys)
-    assert "has answered for" in said or "no port of zray" in said
+    assert "has answered for" in said or "not a zray port" in said
 
 
 def test_no_keys(standing: Cluster, tmp_path: Path) -> None:

@@ -113,7 +113,7 @@ def test_a_program_outlives_the_head_and_the_head_comes_back(place: Place) -> No
     with zray.init(f"zray://{head['address']}", keys=str(place.folder / ".zray" / "cluster")):
         assert zray.get(square.remote(3), timeout=20) == 9
     elsewhere = place.run("start", "--dir", str(place.folder / "new"), *SMALL, "--head")
-    assert "the cluster of these keys goes on at" in elsewhere.stdout
+    assert "the cluster of these keys is still running at" in elsewhere.stdout
 
     again = start(place, "head", "--head")
     assert roles(again["directory"])[again["address"]] == "voter"

@@ -1,27 +1,37 @@
-"""The command zray-node, also as `python -m zray.cli` (__main__.py).
+"""The `zray-node` command line, which also runs as `python -m zray.cli`.
 
-What    One file says what can be typed; the others do it, each imported when its command runs.
-Never   is imported by what runs tasks: typer and its colours are for people at a terminal.
+Processes that run tasks never import this package. commands.py declares the commands, and imports
+most implementations only when they run.
 
-    commands.py          what can be typed, its help, and its exit codes
-    exit_codes.py          what it says when one fails, and the exit code
-    options.py           what several of them take
-    help_format.py        how --help looks
-    nodes.py             start, stop, run
-    join.py           what a node among others needs: keys, an address, how the next one joins
-    listing.py           rows of the state API as a table
-    dashboard.py              the page in a browser (zray/dashboard)
-    status.py  status.py  logs.py  bench.py  drain.py  keys.py  gateway.py  replay.py  debug.py
-    gcs.py               which nodes share the cluster's tables
-    backup.py        these tables as a file, and a new cluster of what is left of an old one
-    restore.py       what a cluster begins with that has the tables of another one
-    launch.py            the commands of these names
-    lineage.py           asks how an object came to be
-    lineage_graph.py     puts the answers together; lineage_text.py and lineage_svg.py show it
-    doctor.py            what `doctor` checks: this machine
-    doctor_network.py    beyond it: ports, keys, other nodes
-    doctor_checks.py   what it makes of what it has found
-    cleanup.py         what dead nodes have left, which it may remove
+    __main__.py        The entry point for `python -m zray.cli`.
+    backup.py          `gcs backup` and `gcs recover`.
+    bench.py           `bench`.
+    cleanup.py         Finds node directories, and removes the files of dead nodes.
+    commands.py        The commands, their options and their help.
+    dashboard.py       `dashboard`.
+    debug.py           `debug`.
+    doctor.py          `doctor`, and its checks of the local host.
+    doctor_checks.py   Turns facts about ports, keys and nodes into findings.
+    doctor_network.py  Gathers those facts.
+    drain.py           `drain`.
+    exit_codes.py      Maps errors to messages and exit codes.
+    gateway.py         `gateway`.
+    gcs.py             `gcs`: shows and changes the voters.
+    help_format.py     The layout of --help.
+    join.py            `keygen`, and the cluster settings of `start`.
+    keys.py            `keys`: issues, rotates and revokes keys.
+    launch.py          `launch`.
+    lineage.py         `lineage`.
+    lineage_graph.py   Builds an object's lineage graph from lineage logs.
+    lineage_svg.py     Draws the graph as SVG.
+    lineage_text.py    Prints the graph as a tree.
+    listing.py         `list`.
+    logs.py            `logs`.
+    nodes.py           `start`, `stop` and `run`.
+    options.py         The options that several commands share.
+    replay.py          `replay`.
+    restore.py         Restores or recovers GCS tables in a subprocess.
+    status.py          `status` and `why`.
 """
 
 from zray.cli.commands import main as main

@@ -1,8 +1,4 @@
-"""python -m zray.cli: the same as `zray-node`.
-
-What    Runs the command.
-Never   is imported.
-"""
+"""The entry point for `python -m zray.cli`, which is the same as `zray-node`."""
 
 from zray.cli import main
 

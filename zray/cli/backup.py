@@ -1,8 +1,4 @@
-"""The cluster's tables as a file, and a new cluster of what is left of an old one.
-
-What    `zray-node gcs backup` and `recover`.
-Never   begins a second cluster beside one that may still answer.
-"""
+"""`zray-node gcs backup` and `zray-node gcs recover`."""
 
 from __future__ import annotations
 
@@ -23,88 +19,91 @@ _ANSWER_S = 2.0
 
 
 def backup(
-    file: Annotated[str, typer.Argument(metavar="FILE", help="It is replaced as a whole.")],
+    file: Annotated[
+        str, typer.Argument(metavar="FILE", help="The file to write. It is replaced atomically.")
+    ],
     directory: Dir = None,
     as_json: Json = False,
 ) -> None:
-    """Write all that the nodes share into a file, while they go on writing."""
+    """Write a consistent backup of the GCS tables to a file, while the cluster keeps running."""
     try:
-        with Observer(nodes.running(directory)) as observer:
-            parts, nbytes = _written(observer, file)
+        with Observer(nodes.running(directory)) as client:
+            parts, nbytes = _written(client, file)
     except OSError as error:
         raise errors.GcsUnavailableError(f"{file} can't be written: {error.strerror}") from error
     if as_json:
         typer.echo(json.dumps({"file": file, "parts": parts, "bytes": nbytes}))
     else:
-        typer.echo(f"{file} has the cluster's tables, {nbytes / 1e6:.1f} MB")
+        typer.echo(f"wrote a backup of the cluster's tables to {file}, {nbytes / 1e6:.1f} MB")
 
 
-def _written(observer: Observer, file: str) -> tuple[int, int]:
+def _written(client: Observer, file: str) -> tuple[int, int]:
     for tries_left in reversed(range(_TRIES)):
-        with BackupFile(file) as kept:
+        with BackupFile(file) as backup_file:
             try:
-                parts, place = 0, b""
-                while place or not parts:
-                    place, part = observer.backup(place)
-                    kept.add(part)
+                parts, cursor = 0, b""
+                while cursor or not parts:
+                    cursor, part = client.backup(cursor)
+                    backup_file.add(part)
                     parts += 1
             except errors.GcsError:
-                # More was changed meanwhile than is remembered, or another node leads.
+                # The snapshot has outlived the GCS's change history, or the leader has changed.
                 if not tries_left:
                     raise
             else:
-                return parts, kept.finish()
+                return parts, backup_file.finish()
     raise AssertionError("the last try returns or raises")
 
 
 def recover(
     directory: Annotated[
-        str, typer.Argument(metavar="DIR", help="Of a node that had the tables, and has ended.")
+        str, typer.Argument(metavar="DIR", help="The directory of a stopped node that was a voter.")
     ],
     keys: Keys = None,
     as_json: Json = False,
 ) -> None:
-    """Begin a new cluster with the tables of one node, when most that had them are gone for good.
+    """Start over from one voter's tables, after a majority of the voters is permanently lost.
 
-    All nodes, jobs and actors of the old cluster are ended. What was written last may be missing.
+    All nodes, jobs and actors of the old cluster are marked as ended. The most recent writes may be
+    missing.
     """
-    found = restore.do("look", directory)
-    refuse_majority(found["voters"], keys)
-    found = restore.do("recover", directory)
+    result = restore.do("look", directory)
+    refuse_majority(result["voters"], keys)
+    result = restore.do("recover", directory)
     if as_json:
-        typer.echo(json.dumps(found))
+        typer.echo(json.dumps(result))
         return
-    unsure = found["last"] - found["committed"]
-    typer.echo(f"{directory} has the tables up to entry {found['last']}.")
-    if len(found["voters"]) > 1:
-        typer.echo("What others have written after that is lost.")
-    if unsure:
-        typer.echo(f"Of the last {unsure} it is not known whether they were answered; they count.")
+    uncommitted = result["last"] - result["committed"]
+    typer.echo(f"{directory} has the tables up to entry {result['last']}.")
+    if len(result["voters"]) > 1:
+        typer.echo("Any later writes of the other voters are lost.")
+    if uncommitted:
+        typer.echo(f"The last {uncommitted} may not have been committed; they are kept.")
     typer.echo(
-        "Never start the other nodes that had the tables in their old directories together again:"
-        " they would go on with the old cluster.\n"
+        "Never start the other voters in their old directories together again: they would resume"
+        " the old cluster.\n"
         f"Now: zray-node start --head --dir {directory}"
     )
 
 
 def refuse_majority(voters: list[str], keys: str | None) -> None:
-    """Raise GcsError where enough voters answer that the old cluster can go on.
+    """Raise GcsError if enough voters answer that the old cluster could still reach a quorum.
 
     Args:
-        voters: "tcp://HOST:PORT" of all that vote, the one to be recovered among them.
-        keys: folder of the cluster's keys; None: the default one; "none": it has none.
+        voters: the endpoints of all voters, including the one to recover.
+        keys: the key directory; None for the default, or "none" if the cluster has no keys.
     """
     if len(voters) < 2:
         return
     from zray.net.connectivity_check import troubles
     from zray.net.curve import ClusterKeys, Role
 
-    shown = None if keys == NO_KEYS else ClusterKeys.load(keys)
-    found = troubles(voters, shown, Role.NODE, _ANSWER_S)
-    living = [each.removeprefix("tcp://") for each in voters if each not in found]
-    # The one to be recovered would be one of them again.
-    if len(living) + 1 > len(voters) // 2:
+    cluster_keys = None if keys == NO_KEYS else ClusterKeys.load(keys)
+    failures = troubles(voters, cluster_keys, Role.NODE, _ANSWER_S)
+    reachable = [each.removeprefix("tcp://") for each in voters if each not in failures]
+    # The voter to recover would count towards the quorum too.
+    if len(reachable) + 1 > len(voters) // 2:
         raise errors.GcsError(
-            f"{', '.join(living)} of the {len(voters)} nodes that have the tables can be reached:"
-            " start this one as always, and the cluster goes on"
+            f"{', '.join(reachable)} of the {len(voters)} voters can be reached: start this"
+            " node normally, and the cluster continues"
         )

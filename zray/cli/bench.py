@@ -1,8 +1,6 @@
-"""What `zray-node bench` measures.
+"""`zray-node bench`: latencies and throughput of tasks, actor calls and objects.
 
-What    Calls, tasks and objects on an embedded node: median latencies and rates of one run. For
-        numbers side by side with other systems see docs/explanation/benchmarks.md.
-Never   touches a node that somebody uses.
+It always starts its own embedded node, so it never disturbs a node that is in use.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ _MB = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """One row: a number with its unit, from ``count`` operations."""
+    """A row of the report: a value and its unit, measured over ``count`` operations."""
 
     name: str
     value: float
@@ -28,7 +26,7 @@ class Measurement:
 
 
 def bench(num_cpus: float | None, *, quick: bool, as_json: bool) -> int:
-    """Measure and print; returns the exit code."""
+    """Run the benchmarks, print the report, and return the exit code."""
     import zray
 
     started = time.perf_counter()
@@ -63,13 +61,13 @@ def _measure(scale: int) -> Iterator[Measurement]:
 
 def _median_us(name: str, operation: Callable[[], Any], count: int) -> Measurement:
     for _ in range(max(1, count // 10)):
-        operation()  # Imports, forks and leases are not what is measured.
-    taken = []
+        operation()  # Warm up imports, forks and leases.
+    durations = []
     for _ in range(count):
         started = time.perf_counter()
         operation()
-        taken.append(time.perf_counter() - started)
-    return Measurement(name, statistics.median(taken) * 1e6, "µs", count)
+        durations.append(time.perf_counter() - started)
+    return Measurement(name, statistics.median(durations) * 1e6, "µs", count)
 
 
 def _rate(name: str, operation: Callable[[int], Any], count: int) -> Measurement:
@@ -131,8 +129,8 @@ def _objects(scale: int) -> Iterator[Measurement]:
     ref = zray.put(megabyte)
     yield _median_us("get of 1 MB", lambda: zray.get(ref), 300 * scale)
     large = numpy.ones(100 * _MB, dtype=numpy.uint8)
-    each = _median_us("", lambda: zray.put(large), 3 * scale)
-    yield Measurement("put of 100 MB", 100 * _MB / each.value / 1e3, "GB/s", each.count)
+    timing = _median_us("", lambda: zray.put(large), 3 * scale)
+    yield Measurement("put of 100 MB", 100 * _MB / timing.value / 1e3, "GB/s", timing.count)
 
 
 def _show(rows: list[Measurement], cpus: float) -> None:
@@ -146,6 +144,6 @@ def _show(rows: list[Measurement], cpus: float) -> None:
     table.add_column("")
     table.add_column("operations", justify="right")
     for row in rows:
-        shown = f"{row.value:,.0f}" if row.value >= 100 else f"{row.value:.3g}"
-        table.add_row(row.name, shown, row.unit, f"{row.count:,}")
+        value_text = f"{row.value:,.0f}" if row.value >= 100 else f"{row.value:.3g}"
+        table.add_row(row.name, value_text, row.unit, f"{row.count:,}")
     Console(highlight=False).print(table)

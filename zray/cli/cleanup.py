@@ -1,7 +1,7 @@
-"""The directories of this user's nodes, and what those that are dead have left.
+"""Finds this user's node directories, and removes the files of dead nodes (`doctor --clean`).
 
-What    `zray-node doctor` shows them; with --clean it removes what nobody will use any more.
-Never   removes what a living node, another user, or a node that keeps its tables owns.
+The files of running nodes and of other users, and the tables of persistent nodes, are never
+removed.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from zray.protocol.limits import NODE_START_TIMEOUT_S
 
 
 def node_directories() -> list[str]:
-    """Return the directories of this user's nodes, dead ones included, that can be found."""
+    """Return the discoverable directories of this user's nodes, including dead ones."""
     base = Path(node_directory.temporary_base())
-    found = {str(path) for path in base.glob("zray-*") if _is_ours(path)}
-    found.update(path for path in node_address.remembered_all() if _is_ours(Path(path)))
-    return sorted(found)
+    paths = {str(path) for path in base.glob("zray-*") if _is_ours(path)}
+    paths.update(path for path in node_address.remembered_all() if _is_ours(Path(path)))
+    return sorted(paths)
 
 
 def _is_ours(path: Path) -> bool:
@@ -32,7 +32,7 @@ def _is_ours(path: Path) -> bool:
         status = path.lstat()
     except OSError:
         return False
-    # lstat: a link that somebody else has put there must not lead us anywhere.
+    # Do not follow a symbolic link, which another user may have planted.
     return (
         path.is_dir()
         and not path.is_symlink()
@@ -42,13 +42,13 @@ def _is_ours(path: Path) -> bool:
 
 
 def is_leftover(path: str) -> bool:
-    """Whether ``path`` is a temporary node's directory that nobody will remove any more."""
+    """Return whether ``path`` is the abandoned directory of a temporary node."""
     if node_directory.holder_pid(path) is not None:
         return False
     report = _report(path)
     if report is not None:
         return bool(report.get("temporary"))
-    # One that is just being started has no report yet; one that stays is never removed.
+    # A starting node has no report yet, and a persistent node's directory is never removed.
     if os.path.exists(os.path.join(path, "workers.log")):
         return False
     return (
@@ -60,14 +60,14 @@ def is_leftover(path: str) -> bool:
 def _report(path: str) -> dict[str, Any] | None:
     try:
         with open(os.path.join(path, "node.json")) as file:
-            found: dict[str, Any] = json.load(file)
-            return found
+            contents: dict[str, Any] = json.load(file)
+            return contents
     except (OSError, ValueError):
         return None
 
 
 def remove_leftovers() -> Iterator[str]:
-    """Remove what dead nodes have left; yields each path that is gone."""
+    """Remove the files of dead nodes, and yield each removed path."""
     for path in node_directories():
         if is_leftover(path):
             shutil.rmtree(path, ignore_errors=True)

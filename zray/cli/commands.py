@@ -1,8 +1,7 @@
-"""zray-node: start, look at, use and stop a node from the command line.
+"""The commands of `zray-node`, with their options and help.
 
-What    The commands, their options and exit codes. What they do is in the files beside this one.
-Never   imports rich, zmq or numpy before a command needs them: --help and completion stay quick.
-Spec    docs/how-to/command-line.md.
+rich, zmq and numpy are imported only by the commands that need them, which keeps --help and shell
+completion fast.
 """
 
 from __future__ import annotations
@@ -22,6 +21,7 @@ from zray.cli.options import (
     Address,
     AddressKeys,
     Advertise,
+    Block,
     BulkAdvertise,
     BulkPort,
     Dir,
@@ -35,26 +35,29 @@ from zray.cli.options import (
     LeaseS,
     LineageBytes,
     LineageCopies,
+    NewNodeDir,
+    ObjectStoreMemory,
     Port,
     Restore,
+    SpillDirectory,
     Voter,
 )
 from zray.protocol.state_schema import CLASSES
 
 EXIT_CODES = {
-    0: "done",
-    1: "it failed, and stderr says why",
-    2: "wrong usage or a wrong setting",
-    3: "no node runs there",
-    4: "status --check: something is wrong",
+    0: "success",
+    1: "the command failed, and stderr says why",
+    2: "invalid usage or setting",
+    3: "no node is running",
+    4: "status --check found a problem",
     130: "interrupted",
 }
 _EPILOG = (
     "Exit codes: "
     + "; ".join(f"{code} {text}" for code, text in EXIT_CODES.items())
     + (
-        ".\n\nNO_COLOR=1 turns colours off. `zray-node --install-completion` completes names in"
-        " your shell."
+        ".\n\nNO_COLOR=1 turns colours off. `zray-node --install-completion` sets up tab"
+        " completion in your shell."
     )
 )
 
@@ -71,8 +74,8 @@ app.add_typer(keys_app)
 app.add_typer(gcs_app)
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _version(requested: bool) -> None:
+    if requested:
         from zray import __version__
 
         typer.echo(f"zray-node {__version__}")
@@ -85,7 +88,7 @@ def _root(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version.")
     ] = False,
 ) -> None:
-    """Start, look at, use and stop a zray node on this machine."""
+    """Start, inspect and stop zray nodes and clusters, and run programs on them."""
 
 
 @app.command(
@@ -108,12 +111,8 @@ def start(
         str | None,
         typer.Option(metavar="JSON", help="""Custom resources, such as '{"license": 2}'."""),
     ] = None,
-    object_store_memory: Annotated[
-        str | None, typer.Option(metavar="BYTES", help="Shared memory for objects, such as 2GiB.")
-    ] = None,
-    spill_directory: Annotated[
-        str | None, typer.Option(metavar="DIR", help="Where objects go when the store is full.")
-    ] = None,
+    object_store_memory: ObjectStoreMemory = None,
+    spill_directory: SpillDirectory = None,
     lineage_bytes: LineageBytes = None,
     lineage_copies: LineageCopies = None,
     head: Head = None,
@@ -129,21 +128,17 @@ def start(
     bulk_advertise: BulkAdvertise = None,
     keys: Keys = None,
     labels: Labels = None,
-    directory: Annotated[
-        str | None,
-        typer.Option("--dir", metavar="DIR", help="Where it lives and keeps its tables."),
-    ] = None,
-    block: Annotated[
-        bool, typer.Option("--block", help="Stay until the node ends; Ctrl-C stops it.")
-    ] = False,
+    directory: NewNodeDir = None,
+    block: Block = False,
     as_json: Json = False,
 ) -> None:
-    """Start a node that stays, and print how to connect to it, and how others join it.
+    """Start a persistent node, and print how programs connect to it and other nodes join it.
 
-    Settings not given here come from ZRAY_* variables, then from zray.toml or [tool.zray] in
-    pyproject.toml. A node started again in its directory keeps KV entries, functions and jobs.
+    Settings that are not given here come from ZRAY_* variables, then from zray.toml or [tool.zray]
+    in pyproject.toml. A node that is restarted in the same directory keeps its KV entries,
+    functions and job records.
     """
-    given = {
+    settings = {
         "num_cpus": num_cpus,
         "num_gpus": num_gpus,
         "memory": memory,
@@ -165,7 +160,9 @@ def start(
         "keys": keys,
         "labels": labels,
     }
-    raise typer.Exit(nodes.start(given, directory, restore=restore, block=block, as_json=as_json))
+    raise typer.Exit(
+        nodes.start(settings, directory, restore=restore, block=block, as_json=as_json)
+    )
 
 
 @app.command(
@@ -173,20 +170,20 @@ def start(
 
     zray-node status
     zray-node status --json | jq .problems
-    zray-node status --check || mail -s "zray" somebody
+    zray-node status --check || mail -s "zray" ops@example.org
 """
 )
 def status(
     directory: Dir = None,
     check: Annotated[
-        bool, typer.Option("--check", help="Exit with 4 where something is wrong.")
+        bool, typer.Option("--check", help="Exit with code 4 if there is a problem.")
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Show nodes, resources, load, workers, actors, objects, jobs, and what is wrong.
+    """Show nodes, resources, load, workers, actors, objects, jobs and problems.
 
-    Without --check the exit code is 0 where the node answers: a probe asks whether it lives, and
-    a queue that waits for a larger node is no reason to start this one again.
+    Without --check, the exit code is 0 whenever the node answers. That suits a liveness probe,
+    because a problem such as a task that needs a larger node is no reason to restart this one.
     """
     from zray.cli import status
 
@@ -206,25 +203,30 @@ def status(
 def list_rows(
     of: Annotated[
         str,
-        typer.Argument(metavar="CLASS", help=f"What: {', '.join(CLASSES)}.", show_default=False),
+        typer.Argument(
+            metavar="CLASS", help=f"What to list: {', '.join(CLASSES)}.", show_default=False
+        ),
     ],
     where: Annotated[
         list[str] | None,
-        typer.Option(metavar="COLUMN=VALUE", help="Only these; or COLUMN!=VALUE. Repeat it."),
+        typer.Option(
+            metavar="COLUMN=VALUE",
+            help="Show only matching rows; COLUMN!=VALUE also works. Can be repeated.",
+        ),
     ] = None,
-    limit: Annotated[int, typer.Option(min=0, help="Rows at most.")] = 100,
-    detail: Annotated[bool, typer.Option("--detail", help="All columns.")] = False,
+    limit: Annotated[int, typer.Option(min=0, help="Maximum number of rows.")] = 100,
+    detail: Annotated[bool, typer.Option("--detail", help="Show all columns.")] = False,
     largest: Annotated[
-        bool, typer.Option("--largest", help="The largest objects, the largest first.")
+        bool, typer.Option("--largest", help="For objects: list the largest ones first.")
     ] = False,
     directory: Dir = None,
     as_json: Json = False,
 ) -> None:
-    """List what all nodes have: functions and their counts, errors, tasks, actors, objects, …"""
+    """List the cluster's functions, errors, tasks, actors, objects and more."""
     from zray.cli import listing
 
-    asked = listing.Asked(of, where or [], limit, detail=detail, largest=largest)
-    raise typer.Exit(listing.show(nodes.running(directory), asked, as_json=as_json))
+    request = listing.Asked(of, where or [], limit, detail=detail, largest=largest)
+    raise typer.Exit(listing.show(nodes.running(directory), request, as_json=as_json))
 
 
 @app.command(
@@ -232,26 +234,50 @@ def list_rows(
 
     zray-node dashboard
     zray-node dashboard --open --port 6390
-    zray-node dashboard --host 10.0.0.7 --certificate page.crt --key page.key
+    zray-node dashboard --host 10.0.0.7 --certificate dashboard.crt --key dashboard.key
 """
 )
 def dashboard(
-    port: Annotated[int | None, typer.Option(help="Default: 6390, or one that is free.")] = None,
-    opens: Annotated[bool, typer.Option("--open", help="Show it in your browser.")] = False,
+    port: Annotated[
+        int | None,
+        typer.Option(
+            metavar="PORT",
+            help="Port to listen on. Default: 6390, or a free port if that is taken.",
+        ),
+    ] = None,
+    opens: Annotated[
+        bool, typer.Option("--open", help="Open the dashboard in your browser.")
+    ] = False,
     host: Annotated[
-        str, typer.Option(metavar="IP", help="Where it listens: for others with a certificate.")
+        str,
+        typer.Option(
+            metavar="IP",
+            help="Address to listen on. Any address but loopback needs --certificate and --key.",
+        ),
     ] = "127.0.0.1",
-    certificate: Annotated[str | None, typer.Option(metavar="FILE", help="For HTTPS.")] = None,
-    key: Annotated[str | None, typer.Option(metavar="FILE", help="That of --certificate.")] = None,
+    certificate: Annotated[
+        str | None, typer.Option(metavar="FILE", help="TLS certificate (PEM), to serve HTTPS.")
+    ] = None,
+    key: Annotated[
+        str | None, typer.Option(metavar="FILE", help="Private key of --certificate (PEM).")
+    ] = None,
     directory: Dir = None,
 ) -> None:
-    """Serve a page that shows live what runs, waits and failed; and /metrics for Prometheus.
+    """Serve the web dashboard, and /metrics for Prometheus.
 
-    It prints the address, and runs until SIGTERM or Ctrl-C. While nobody looks it asks nothing.
+    The dashboard shows running, waiting and failed work as it happens. The command prints its
+    address, and runs until SIGTERM or Ctrl-C. It queries the node only while a browser is
+    connected.
     """
     from zray.cli import dashboard
 
-    options = {"host": host, "port": port, "certificate": certificate, "key": key, "opens": opens}
+    options = {
+        "host": host,
+        "port": port,
+        "certificate": certificate,
+        "key": key,
+        "open_browser": opens,
+    }
     raise typer.Exit(dashboard.page(nodes.running(directory), options))
 
 
@@ -267,28 +293,32 @@ def replay(
     actor: Annotated[
         str,
         typer.Argument(
-            metavar="ACTOR", help="The name or id of an actor on this node, or an exported file."
+            metavar="ACTOR",
+            help="The name or id of an actor on this node, or a file written by --export.",
         ),
     ],
-    to: Annotated[int | None, typer.Option(help="Stop behind this call.")] = None,
-    debug: Annotated[bool, typer.Option("--pdb", help="Run the call --to in a debugger.")] = False,
+    to: Annotated[int | None, typer.Option(help="Stop after the call with this number.")] = None,
+    debug: Annotated[
+        bool, typer.Option("--pdb", help="Run the call given by --to in pdb.")
+    ] = False,
     export: Annotated[
-        str | None, typer.Option(metavar="FILE", help="Write the calls and the class to a file.")
+        str | None,
+        typer.Option(metavar="FILE", help="Write the calls and the actor's class to a file."),
     ] = None,
     diff: Annotated[
         str | None,
         typer.Option(
             metavar="FILE.py:CLASS",
-            help="Run them by other code, up to the first outcome that differs.",
+            help="Replay the calls with this class, and stop at the first result that differs.",
         ),
     ] = None,
     directory: Dir = None,
 ) -> None:
-    """Step through the calls of an actor that has a journal (recovery="replay")."""
+    """Replay the journal of an actor with recovery="replay", call by call, in this process."""
     from zray.cli import replay
 
-    asked = replay.Asked(to, debug, export, diff)
-    raise typer.Exit(replay.replay(actor, directory, asked))
+    request = replay.Asked(to, debug, export, diff)
+    raise typer.Exit(replay.replay(actor, directory, request))
 
 
 @app.command(
@@ -304,14 +334,19 @@ def why(
         str,
         typer.Argument(
             metavar="ID",
-            help="Of a ref (ref.hex()), task, actor or process: whole, its beginning, or"
-            " PROCESS:NUMBER; or a living actor's name.",
+            help=(
+                "The id of a ref (ref.hex()), task, actor or process, or a live actor's name."
+                " An id may be a prefix, or PROCESS:NUMBER."
+            ),
         ),
     ],
     directory: Dir = None,
     as_json: Json = False,
 ) -> None:
-    """Say what a ref, task or actor waits for: dependency, queue, worker, since when, stack."""
+    """Explain what a ref, task or actor is waiting for.
+
+    It shows the chain of dependencies, queues and workers, the time spent waiting, and the stacks.
+    """
     from zray.cli import status
 
     raise typer.Exit(status.why(nodes.running(directory), identity, as_json=as_json))
@@ -329,24 +364,25 @@ def lineage(
         str,
         typer.Argument(
             metavar="REF",
-            help="An object's id (ref.hex()): whole, its beginning, or PROCESS:NUMBER.",
+            help="An object's id (ref.hex()), a prefix of it, or PROCESS:NUMBER.",
         ),
     ],
     svg: Annotated[
-        str | None, typer.Option("--svg", metavar="FILE", help="Draw it there as a picture.")
+        str | None,
+        typer.Option("--svg", metavar="FILE", help="Draw the lineage into this SVG file."),
     ] = None,
     directory: Dir = None,
     as_json: Json = False,
 ) -> None:
-    """Show how an object came to be: tasks, calls of actors, what they took, who submitted them.
+    """Show the tasks and actor calls that produced an object, with their inputs and submitters.
 
-    As long as the program runs that has made it, and of a node that has died as long as others keep
-    a copy of its lineage.
+    Lineage is available while the program that created the object runs. After a node has died, its
+    lineage is available while other nodes hold a replica.
     """
     from zray.cli import lineage
 
-    where = nodes.running(directory)
-    raise typer.Exit(lineage.lineage(where, ref, picture=svg, as_json=as_json))
+    node_directory = nodes.running(directory)
+    raise typer.Exit(lineage.lineage(node_directory, ref, picture=svg, as_json=as_json))
 
 
 @app.command(
@@ -357,26 +393,34 @@ def lineage(
 """
 )
 def drain(
-    node: Annotated[str, typer.Argument(help="The beginning of its id, or: self.")],
+    node: Annotated[
+        str, typer.Argument(help="A prefix of the node's id, or self for the local node.")
+    ],
     directory: Dir = None,
     timeout: Annotated[
-        float, typer.Option(min=0, metavar="SECONDS", help="How long it may take.")
+        float, typer.Option(min=0, metavar="SECONDS", help="Maximum time to wait for the drain.")
     ] = 300.0,
     force: Annotated[
-        bool, typer.Option("--force", help="End it after that, whatever is lost.")
+        bool,
+        typer.Option(
+            "--force", help="Stop the node after the timeout, even if work or objects are lost."
+        ),
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Have a node leave its cluster: work and sole copies move off, then it ends.
+    """Remove a node from its cluster gracefully: move its work and objects, then stop it.
 
-    It takes no more work; what it has lent comes back, actors that may restart do so elsewhere,
-    objects that it keeps for others go to their homes. It waits for drivers that are connected to
-    it, and for what runs there and cannot move. Exit code 0: it has left, 1: it stays.
+    The node accepts no new work and takes back the workers that it has leased to other nodes.
+    Restartable actors restart on other nodes, and objects that it stores for other nodes move to
+    their owner nodes. It waits for its connected drivers, and for work that cannot move. The exit
+    code is 0 if the node has left, and 1 if it stays.
     """
     from zray.cli import drain
 
-    where = nodes.running(directory)
-    raise typer.Exit(drain.drain(where, node, timeout_s=timeout, force=force, as_json=as_json))
+    node_directory = nodes.running(directory)
+    raise typer.Exit(
+        drain.drain(node_directory, node, timeout_s=timeout, force=force, as_json=as_json)
+    )
 
 
 @app.command(
@@ -392,20 +436,22 @@ def stop(
     force: Annotated[
         bool,
         typer.Option(
-            "--force", help="Whatever is connected; kill it where it does not end in 3 s."
+            "--force",
+            help=(
+                "Stop even if programs are connected, and kill the node if it has not exited"
+                " after 3 s."
+            ),
         ),
     ] = False,
     every: Annotated[
-        bool, typer.Option("--all", help="All nodes that you have started on this machine.")
+        bool, typer.Option("--all", help="Stop all nodes that you have started on this machine.")
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """End the node and all its processes, and wait until they are gone.
+    """Stop a node, and wait until all its processes have exited.
 
-    A second stop finds nothing to do and succeeds too. What is in its directory stays.
-
-    At a terminal it ends no node that programs are connected to: it names them, and asks for
-    --force.
+    The command also succeeds if no node is running. The files in the node's directory are kept. If
+    programs are connected and the command runs in a terminal, it lists them and requires --force.
     """
     if every and directory is not None:
         raise errors.OptionError("--all and --dir exclude each other", option="dir")
@@ -424,14 +470,17 @@ def stop(
 def keygen(
     directory: Annotated[
         str | None,
-        typer.Option("--dir", metavar="DIR", help="Where. Default: ~/.zray/cluster."),
+        typer.Option(
+            "--dir", metavar="DIR", help="The key directory to create. Default: ~/.zray/cluster."
+        ),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Make the keys of a cluster, for who starts no head by hand; a head makes its own.
+    """Create the keys of a new cluster in advance, for example for a deployment script.
 
-    Whoever has the folder can join the cluster and run code on its nodes: its files are readable
-    by you alone, and must stay so where you copy them.
+    `zray-node start --head` creates keys automatically if there are none. Anyone who has the key
+    directory can join the cluster and run code on its nodes. Only you can read its files; keep it
+    that way when you copy them.
     """
     from zray.cli import join as join_options
 
@@ -449,19 +498,27 @@ def keygen(
 """,
 )
 def run(
-    program: Annotated[str, typer.Argument(help="A script, or a module with -m.")],
-    arguments: Annotated[list[str] | None, typer.Argument(help="Its arguments.")] = None,
-    module: Annotated[bool, typer.Option("-m", help="PROGRAM is a module.")] = False,
+    program: Annotated[str, typer.Argument(help="The script to run, or the module with -m.")],
+    arguments: Annotated[
+        list[str] | None, typer.Argument(help="Arguments for the program.")
+    ] = None,
+    module: Annotated[
+        bool, typer.Option("-m", help="Run PROGRAM as a module, like python -m.")
+    ] = False,
     embedded: Annotated[
-        bool, typer.Option("--embedded", help="With a node of its own, whatever runs.")
+        bool,
+        typer.Option(
+            "--embedded", help="Give the program its own embedded node, even if a node is running."
+        ),
     ] = False,
     directory: Dir = None,
     address: Address = None,
     keys: AddressKeys = None,
 ) -> None:
-    """Run a program against the node that was started last, or with one of its own if none runs.
+    """Run a Python program on the last node started, or on an embedded node if none is running.
 
-    The program takes this command's place: its exit code and the signals it gets are its own.
+    The program replaces this command's process, so it receives signals directly and sets the exit
+    code.
     """
     nodes.run(
         program,
@@ -485,25 +542,31 @@ def run(
 )
 def logs(
     directory: Dir = None,
-    lines: Annotated[int, typer.Option(min=0, help="How many of the last lines.")] = 50,
+    lines: Annotated[
+        int, typer.Option(min=0, help="Number of lines to show from the end of the log.")
+    ] = 50,
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Go on as lines are added; Ctrl-C ends it.")
+        bool, typer.Option("--follow", "-f", help="Keep printing new lines until Ctrl-C.")
     ] = False,
-    node: Annotated[bool, typer.Option("--node", help="The node's own log instead.")] = False,
+    node: Annotated[
+        bool, typer.Option("--node", help="Show the node's own log instead of the workers' output.")
+    ] = False,
     on: Annotated[
         str | None,
         typer.Option(
-            "--on", metavar="NODE", help="Of another node of the cluster: how its id begins."
+            "--on",
+            metavar="NODE",
+            help="Show the log of another node, given by a prefix of its id.",
         ),
     ] = None,
 ) -> None:
-    """Show what tasks and actors have printed, or what the node has to say."""
+    """Show the output of tasks and actors, or the node's own log."""
     from zray.cli import logs
 
     name = "node.log" if node else "workers.log"
     if on is not None:
-        where = nodes.running(directory)
-        raise typer.Exit(logs.show_remote(where, on, name, lines, follow=follow))
+        node_directory = nodes.running(directory)
+        raise typer.Exit(logs.show_remote(node_directory, on, name, lines, follow=follow))
     raise typer.Exit(logs.show(nodes.chosen(directory), name, lines, follow=follow))
 
 
@@ -515,9 +578,9 @@ def logs(
 """
 )
 def launch(
-    kind: Annotated[str, typer.Argument(help="ssh, slurm, kubernetes or systemd.")],
+    kind: Annotated[str, typer.Argument(help="The platform: ssh, slurm, kubernetes or systemd.")],
 ) -> None:
-    """Write a launcher for many machines into this folder: read it, change it, run it."""
+    """Write a deployment template for a cluster into the current directory, to edit and run."""
     from zray.cli import launch
 
     raise typer.Exit(launch.launch(kind))
@@ -532,13 +595,16 @@ def launch(
 )
 def debug(
     pid: Annotated[
-        int | None, typer.Argument(help="Of the worker. Default: the one that waits.")
+        int | None,
+        typer.Argument(
+            help="The worker's pid. Needed only if several workers are at a breakpoint."
+        ),
     ] = None,
     directory: Dir = None,
 ) -> None:
-    """Attach a debugger to a task or actor that has called breakpoint() on this machine.
+    """Attach pdb to a task or actor that has called breakpoint() on this machine.
 
-    It is Python's own pdb. Ctrl-D and Ctrl-C let the program run on.
+    Ctrl-D or Ctrl-C detaches and lets the program continue.
     """
     from zray.cli import debug
 
@@ -564,19 +630,20 @@ def doctor(
     keys: Keys = None,
     directory: Dir = None,
     clean: Annotated[
-        bool, typer.Option("--clean", help="Remove what dead nodes have left.")
+        bool, typer.Option("--clean", help="Remove the files that dead nodes have left behind.")
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Check this machine, its ports and keys, and its cluster; say what to do where it is wrong.
+    """Check this machine, its ports and keys, and its cluster, and suggest fixes.
 
-    With the options of `start` it is what such a node would meet: whether its ports are free and
-    lead here, whether the node to join is reached and knows our key. Where a node runs here:
-    whether all of its cluster are reached, and agree in clock and versions.
+    With the options of `start`, it checks whether such a node could start: whether its ports are
+    free and reachable, and whether the node to join answers and accepts its key. If a node is
+    running here, it also checks that all nodes of its cluster are reachable and agree in clock and
+    versions.
     """
     from zray.cli import doctor
 
-    given = {
+    settings = {
         "head": head,
         "join": join,
         "host": host,
@@ -586,8 +653,8 @@ def doctor(
         "bulk_advertise": bulk_advertise,
         "keys": keys,
     }
-    looked_at = nodes.running(directory) if directory else nodes.living()
-    raise typer.Exit(doctor.doctor(given, looked_at, clean=clean, as_json=as_json))
+    node_directory = nodes.running(directory) if directory else nodes.living()
+    raise typer.Exit(doctor.doctor(settings, node_directory, clean=clean, as_json=as_json))
 
 
 @app.command(
@@ -599,28 +666,45 @@ def doctor(
 )
 def gateway(
     bind: Annotated[
-        str, typer.Option(metavar="tcp://HOST:PORT", help="Where clients connect; or ipc://PATH.")
+        str,
+        typer.Option(
+            metavar="tcp://HOST:PORT",
+            help="Endpoint that clients connect to; ipc://PATH also works.",
+        ),
     ],
     export: Annotated[
-        list[str], typer.Option(metavar="ACTOR[.METHOD]", help="What they may call. Repeat it.")
+        list[str],
+        typer.Option(
+            metavar="ACTOR[.METHOD]",
+            help="An actor, or one of its methods, that clients may call. Can be repeated.",
+        ),
     ],
     allow: Annotated[
         list[str] | None,
-        typer.Option(metavar="MEMBER=ACTOR[.METHOD]", help="Of that, all that a member may call."),
+        typer.Option(
+            metavar="MEMBER=ACTOR[.METHOD]",
+            help=(
+                "Restrict a member to these exports. Other members may call all of them. Can be"
+                " repeated."
+            ),
+        ),
     ] = None,
     timeout: Annotated[
         float,
-        typer.Option(min=0, metavar="SECONDS", help="For calls whose client has gone."),
+        typer.Option(
+            min=0, metavar="SECONDS", help="Cancel a disconnected client's calls after this time."
+        ),
     ] = 60.0,
-    namespace: Annotated[str, typer.Option(help="Where the names are.")] = "default",
+    namespace: Annotated[str, typer.Option(help="Namespace of the exported actors.")] = "default",
     directory: Dir = None,
     address: Address = None,
     keys: AddressKeys = None,
 ) -> None:
-    """Let programs in any language call named actors, with ZeroMQ and MessagePack.
+    """Let programs in any language call named actors, over ZeroMQ and MessagePack.
 
-    It runs until SIGTERM or Ctrl-C. On this machine everybody may call what is exported; where
-    others reach --bind, and with --allow, clients need a key: zray-node keys issue --role caller.
+    The gateway runs until SIGTERM or Ctrl-C. On a local endpoint, every program on this machine may
+    call the exports. If other machines can reach --bind, or with --allow, clients need a key from
+    `zray-node keys issue NAME --role caller`.
     """
     from zray.cli import gateway
 
@@ -647,12 +731,14 @@ def gateway(
 )
 def bench(
     quick: Annotated[
-        bool, typer.Option("--quick", help="A few seconds instead of a minute.")
+        bool, typer.Option("--quick", help="Run for a few seconds instead of a minute.")
     ] = False,
-    num_cpus: Annotated[float | None, typer.Option(help="CPUs of the node made for it.")] = None,
+    num_cpus: Annotated[
+        float | None, typer.Option(help="CPUs of the benchmark's node. Default: all.")
+    ] = None,
     as_json: Json = False,
 ) -> None:
-    """Measure calls, tasks and objects on a node made for it."""
+    """Measure the speed of tasks, actor calls and objects on a temporary node."""
     from zray.cli import bench
 
     raise typer.Exit(bench.bench(num_cpus, quick=quick, as_json=as_json))
@@ -668,8 +754,8 @@ for _group in (app, keys_app, gcs_app):
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the command line; never returns."""
-    given = sys.argv[1:] if arguments is None else arguments
-    as_json = "--json" in given
-    # Standing alone typer prints what is wrong with the usage itself, for people.
-    sys.exit(guarded(lambda: app(given, standalone_mode=not as_json), as_json=as_json))
+    """Run the command line, and exit."""
+    argv = sys.argv[1:] if arguments is None else arguments
+    as_json = "--json" in argv
+    # In standalone mode, typer prints usage errors itself, as text.
+    sys.exit(guarded(lambda: app(argv, standalone_mode=not as_json), as_json=as_json))

@@ -1,8 +1,4 @@
-"""What `zray-node dashboard` does: the page of a node, in a process beside it.
-
-What    Serves until it is stopped; says what to install where that is missing.
-Never   is a driver of the node, or keeps it alive.
-"""
+"""`zray-node dashboard`, which serves a node's dashboard without becoming its driver."""
 
 from __future__ import annotations
 
@@ -12,15 +8,15 @@ from zray import errors
 
 
 def page(directory: str, options: dict[str, Any]) -> int:
-    """Serve the page of the node in ``directory``; returns the exit code."""
+    """Serve the dashboard of the node in ``directory``, and return the exit code."""
     try:
         from zray.dashboard.server import serve
     except ModuleNotFoundError as missing:
         if (missing.name or "zray").startswith("zray"):
             raise
         raise errors.ClusterError(
-            f"the page needs {missing.name}, which is not installed:"
-            " pip install prometheus-client starlette uvicorn"
+            f"the dashboard needs {missing.name}, which is not installed: pip install"
+            " prometheus-client starlette uvicorn"
         ) from None
-    serve(directory, tell=lambda address: print(address, flush=True), **options)
+    serve(directory, on_listening=lambda address: print(address, flush=True), **options)
     return 0

@@ -1,7 +1,6 @@
-"""What `zray-node debug` does.
+"""`zray-node debug`, which connects this terminal to a worker that is at a breakpoint().
 
-What    Connects this terminal to a task or actor that has called breakpoint() on this machine.
-Never   debugs itself: the debugger runs where the program runs (actors/telemetry/debugger.py).
+The debugger itself runs in the worker (actors/telemetry/debugger.py).
 """
 
 from __future__ import annotations
@@ -17,12 +16,7 @@ _BLOCK_BYTES = 4096
 
 
 def debug(directory: str, worker: int | None) -> int:
-    """Attach to a worker; returns the exit code.
-
-    Args:
-        directory: of its node.
-        worker: its pid; None: the one that waits.
-    """
+    """Attach to the worker with this pid, or to the only waiting one. Return the exit code."""
     waiting = sorted(
         int(entry.name.removesuffix(BREAKPOINT))
         for entry in os.scandir(directory)
@@ -32,15 +26,19 @@ def debug(directory: str, worker: int | None) -> int:
         (worker,) = waiting
     if worker not in waiting:
         others = ", ".join(map(str, waiting))
-        found = f"these wait here: {others}" if waiting else "nothing here waits at a breakpoint()"
-        raise errors.OptionError(found, option="pid")
+        message = (
+            f"these workers wait at a breakpoint(): {others}"
+            if waiting
+            else "nothing here waits at a breakpoint()"
+        )
+        raise errors.OptionError(message, option="pid")
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(os.path.join(directory, f"{worker}{BREAKPOINT}"))
         return _talk(connection)
 
 
 def _talk(connection: socket.socket) -> int:
-    """Hand on what is typed, and print what comes, until the program runs on."""
+    """Relay stdin and the debugger's output until the program continues."""
     read_from = [connection.fileno(), 0]
     try:
         while True:
@@ -53,9 +51,9 @@ def _talk(connection: socket.socket) -> int:
                     read_from.remove(0)
                     connection.shutdown(socket.SHUT_WR)
             if connection.fileno() in ready:
-                said = connection.recv(_BLOCK_BYTES)
-                if not said:
+                output = connection.recv(_BLOCK_BYTES)
+                if not output:
                     return 0
-                os.write(1, said)
+                os.write(1, output)
     except (KeyboardInterrupt, BrokenPipeError, ConnectionResetError):
-        return 0  # It runs on, or had ended before it had read all that was typed.
+        return 0  # The program has continued, or exited with input unread.

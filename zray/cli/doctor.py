@@ -1,8 +1,7 @@
-"""What `zray-node doctor` checks.
+"""`zray-node doctor`, and its checks of the local host.
 
-What    One function a check, each of which yields findings: what was found, and what to do where
-        it is not as it should be. Ports, keys and other nodes are looked at in doctor_network.py.
-Never   changes anything, but for --clean, which is cleanup.py.
+Each check is a generator of findings. doctor_network.py checks ports, keys and other nodes. Only
+--clean (cleanup.py) changes anything.
 """
 
 from __future__ import annotations
@@ -48,21 +47,22 @@ _MEMORY_BYTES_MIN = 512 << 20
 _DISK_BYTES_MIN = 1 << 30
 _CLOCK_SKEW_S = 2.0
 _PATH_OF_NODE_BYTES = len("/zray-xxxxxxxx/0123456789abcdef.e")
-"""An embedded node's directory in the temporary folder, and a mailbox in it."""
+"""The length of an embedded node's directory name plus a socket name."""
 
 
-def doctor(given: Mapping[str, Any], directory: str | None, *, clean: bool, as_json: bool) -> int:
-    """Run every check and print what it finds; returns the exit code: 1 where one fails.
+def doctor(
+    settings: Mapping[str, Any], directory: str | None, *, clean: bool, as_json: bool
+) -> int:
+    """Run all checks and print the findings. Return 1 if any check fails, else 0.
 
     Args:
-        given: settings of the command line, as of `zray-node start`.
-        directory: of the node whose cluster is looked at; None: there is none.
-        clean: remove what dead nodes have left, first.
-        as_json: print JSON.
+        settings: the command line's settings, as for `zray-node start`.
+        directory: the directory of a running node whose cluster is checked, or None.
+        clean: whether to remove the files of dead nodes first.
     """
     removed = list(remove_leftovers()) if clean else []
     findings = [finding for check in _CHECKS for finding in check()]
-    findings += network_findings(given, directory)
+    findings += network_findings(settings, directory)
     failed = any(finding.level == FAILURE for finding in findings)
     if as_json:
         print(
@@ -88,61 +88,65 @@ def _show(findings: list[Finding], removed: list[str]) -> None:
     console = Console(highlight=False)
     for path in removed:
         console.print(f"removed {path}", soft_wrap=True)
-    marks = {OK: "[green]ok[/]", WARNING: "[yellow]warning[/]", FAILURE: "[red]failure[/]"}
+    level_labels = {OK: "[green]ok[/]", WARNING: "[yellow]warning[/]", FAILURE: "[red]failure[/]"}
     table = Table(box=box.SIMPLE_HEAD)
     for column in ("check", "", "found", "what to do"):
         table.add_column(column, overflow="fold")
     for finding in findings:
-        table.add_row(finding.check, marks[finding.level], finding.found, finding.advice)
+        table.add_row(finding.check, level_labels[finding.level], finding.found, finding.advice)
     console.print(table)
 
 
-# -- what is installed -------------------------------------------------------------------------
+# -- installed software --------------------------------------------------------------------------
 
 
 def _python() -> Iterator[Finding]:
-    found = f"{platform.python_version()}, {sys.executable}"
+    detail = f"{platform.python_version()}, {sys.executable}"
     if sys.platform != "linux":
-        yield Finding("python", WARNING, f"{found} on {sys.platform}", "Linux is what is tested")
+        yield Finding(
+            "python", WARNING, f"{detail} on {sys.platform}", "zray is tested only on Linux"
+        )
     else:
-        yield Finding("python", OK, found)
+        yield Finding("python", OK, detail)
 
 
 def _packages() -> Iterator[Finding]:
     from importlib import metadata
 
-    for name, least in _PACKAGES.items():
-        wanted = ".".join(map(str, least))
+    for name, minimum in _PACKAGES.items():
+        required = ".".join(map(str, minimum))
         try:
             version = metadata.version(name)
         except metadata.PackageNotFoundError:
-            yield Finding(name, FAILURE, "not installed", f"pip install '{name}>={wanted}'")
+            yield Finding(name, FAILURE, "not installed", f"pip install '{name}>={required}'")
             continue
-        if _parts(version)[: len(least)] < least:
-            yield Finding(name, FAILURE, version, f"pip install '{name}>={wanted}'")
+        if _parts(version)[: len(minimum)] < minimum:
+            yield Finding(name, FAILURE, version, f"pip install '{name}>={required}'")
         else:
             yield Finding(name, OK, version)
 
 
 def _bytecode() -> Iterator[Finding]:
-    """Whether each process that starts has to compile zray: 0.4 s of CPU for a node."""
+    """Check for cached bytecode. Without it, starting a node costs 0.4 s more CPU time."""
     from importlib.util import cache_from_source
 
     source = errors.__file__
-    folder = os.path.dirname(source)
+    package = os.path.dirname(source)
     if os.path.exists(cache_from_source(source)):
         yield Finding("bytecode", OK, "compiled")
-    elif sys.dont_write_bytecode or not os.access(folder, os.W_OK):
-        why = "PYTHONDONTWRITEBYTECODE is set" if sys.dont_write_bytecode else "it can't be written"
+    elif sys.dont_write_bytecode or not os.access(package, os.W_OK):
+        reason = (
+            "PYTHONDONTWRITEBYTECODE is set" if sys.dont_write_bytecode else "it can't be written"
+        )
         yield Finding(
             "bytecode",
             WARNING,
-            f"none for {folder}, and {why}: every process compiles zray when it starts",
-            # compileall leaves out links, which these two are in a tree that is edited.
-            f"python -m compileall -q {folder} {folder}/brokers {folder}/actors, once",
+            f"none for {package}, and {reason}: every process compiles zray when it starts",
+            # compileall skips symbolic links, which these two are in a source checkout.
+            f"python -m compileall -q {package} {package}/brokers {package}/actors, once",
         )
     else:
-        yield Finding("bytecode", OK, "is written when zray is imported")
+        yield Finding("bytecode", OK, "will be written when zray is imported")
 
 
 def _parts(version: str) -> tuple[int, ...]:
@@ -155,7 +159,7 @@ def _parts(version: str) -> tuple[int, ...]:
     return tuple(parts)
 
 
-# -- what the machine gives --------------------------------------------------------------------
+# -- resources of the host -----------------------------------------------------------------------
 
 
 def _shared_memory() -> Iterator[Finding]:
@@ -166,7 +170,8 @@ def _shared_memory() -> Iterator[Finding]:
             "shared memory",
             WARNING,
             f"memfd_create: {error.strerror}",
-            "allow memfd_create(2): until then objects go to files in the temporary folder instead",
+            "allow memfd_create(2); until then, objects are stored in files in the"
+            " temporary directory",
         )
         return
     try:
@@ -177,7 +182,7 @@ def _shared_memory() -> Iterator[Finding]:
             "shared memory",
             FAILURE,
             f"a memfd cannot be written: {error.strerror}",
-            "look at the memory limits of this container",
+            "check the memory limits of this container",
         )
     else:
         yield Finding("shared memory", OK, "memfd works; /dev/shm and its size do not matter")
@@ -187,17 +192,17 @@ def _shared_memory() -> Iterator[Finding]:
 
 def _descriptors() -> Iterator[Finding]:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    found = f"{soft} of at most {hard}"
+    detail = f"{soft} of at most {hard}"
     if soft < _DESCRIPTORS_MIN:
         yield Finding(
             "open files",
             WARNING,
-            found,
+            detail,
             f"ulimit -n {min(max(_DESCRIPTORS_MIN, 65536), hard)} before the node"
             " starts: each worker and driver needs about ten",
         )
     else:
-        yield Finding("open files", OK, found)
+        yield Finding("open files", OK, detail)
 
 
 def _processes() -> Iterator[Finding]:
@@ -213,31 +218,31 @@ def _processes() -> Iterator[Finding]:
     if not finite:
         yield Finding("processes", OK, "no limit")
         return
-    name, least = min(finite.items(), key=lambda item: item[1])
-    if least < _PROCESSES_MIN:
+    name, lowest = min(finite.items(), key=lambda item: item[1])
+    if lowest < _PROCESSES_MIN:
         yield Finding(
             "processes",
             WARNING,
-            f"{least} ({name})",
+            f"{lowest} ({name})",
             "raise it: every worker and actor is a process with a few threads",
         )
     else:
-        yield Finding("processes", OK, f"{least} ({name})")
+        yield Finding("processes", OK, f"{lowest} ({name})")
 
 
 def _memory() -> Iterator[Finding]:
     nbytes = resources.detect_memory_bytes()
-    found = f"{size(nbytes)} for this cgroup, {resources.detect_cpus()} CPUs"
+    detail = f"{size(nbytes)} for this cgroup, {resources.detect_cpus()} CPUs"
     if nbytes < _MEMORY_BYTES_MIN:
         yield Finding(
             "memory",
             WARNING,
-            found,
-            "a worker takes about 12 MiB beside what it imports: start few, and set"
+            detail,
+            "a worker takes about 12 MiB plus its imports: start few workers, and set"
             " object_store_memory",
         )
     else:
-        yield Finding("memory", OK, found)
+        yield Finding("memory", OK, detail)
 
 
 def _clock() -> Iterator[Finding]:
@@ -247,8 +252,8 @@ def _clock() -> Iterator[Finding]:
         yield Finding(
             "clock",
             WARNING,
-            f"files are {skew:.1f} s away from the clock",
-            "the temporary folder is on a network file system: set ZRAY_TMPDIR to a"
+            f"file timestamps differ from the clock by {skew:.1f} s",
+            "the temporary directory is on a network file system: set ZRAY_TMPDIR to a"
             " local one, or run NTP",
         )
     elif time.time() < 1.7e9:
@@ -257,7 +262,7 @@ def _clock() -> Iterator[Finding]:
         yield Finding("clock", OK, time.strftime("%Y-%m-%d %H:%M:%S %Z"))
 
 
-# -- where nodes live --------------------------------------------------------------------------
+# -- node directories ----------------------------------------------------------------------------
 
 
 def _folder() -> Iterator[Finding]:
@@ -273,24 +278,24 @@ def _folder() -> Iterator[Finding]:
         )
         return
     try:
-        with tempfile.TemporaryDirectory(prefix="zray-doctor-", dir=base) as folder:
-            if os.stat(folder).st_mode & 0o077:
+        with tempfile.TemporaryDirectory(prefix="zray-doctor-", dir=base) as directory:
+            if os.stat(directory).st_mode & 0o077:
                 yield Finding(
                     "temporary folder",
                     FAILURE,
-                    f"{base} opens folders to others",
-                    "set ZRAY_TMPDIR to a folder on a local file system",
+                    f"directories in {base} are open to others",
+                    "set ZRAY_TMPDIR to a directory on a local file system",
                 )
                 return
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as server:
-                server.bind(os.path.join(folder, "socket"))
-            os.close(node_directory.hold(folder))
+                server.bind(os.path.join(directory, "socket"))
+            os.close(node_directory.hold(directory))
     except OSError as error:
         yield Finding(
             "temporary folder",
             FAILURE,
             f"{base}: {error.strerror or error}",
-            "set ZRAY_TMPDIR to a folder that you can write to, on a local file system",
+            "set ZRAY_TMPDIR to a writable directory on a local file system",
         )
         return
     free = shutil.disk_usage(base).free
@@ -299,8 +304,8 @@ def _folder() -> Iterator[Finding]:
             "temporary folder",
             WARNING,
             f"{base}, {size(free)} free",
-            "make room, or set ZRAY_TMPDIR or spill_directory: objects that do not fit"
-            " into memory go there",
+            "free some disk space, or set ZRAY_TMPDIR or spill_directory: objects that do"
+            " not fit into memory are spilled there",
         )
     else:
         yield Finding("temporary folder", OK, f"{base}, {size(free)} free")
@@ -312,10 +317,10 @@ def _settings() -> Iterator[Finding]:
     except errors.OptionError as error:
         yield Finding("settings", FAILURE, str(error), "correct it")
         return
-    shown = ", ".join(
+    summary = ", ".join(
         f"{name}={value!r} ({settings.origins[name]})" for name, value in settings.values.items()
     )
-    yield Finding("settings", OK, shown or "defaults")
+    yield Finding("settings", OK, summary or "defaults")
 
 
 def _nodes() -> Iterator[Finding]:
@@ -330,8 +335,8 @@ def _nodes() -> Iterator[Finding]:
                 "node",
                 WARNING,
                 f"killed, its tables are in {path}",
-                "zray-node start goes on from them; zray-node doctor --clean removes"
-                " its sockets only",
+                "zray-node start resumes from them; zray-node doctor --clean removes only"
+                " its sockets",
             )
     last = node_address.remembered()
     if last is not None and node_directory.holder_pid(last) is None:

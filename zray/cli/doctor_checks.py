@@ -1,8 +1,6 @@
-"""What `zray-node doctor` makes of what it has found: ports, keys, and the nodes of a cluster.
+"""Turns facts about ports, keys and nodes into the findings of `zray-node doctor`.
 
-What    Facts in, findings out: a dataclass for each thing that was looked at, and a function that
-        says what of it is as it should be, what is not, and what to do.
-Never   looks at anything itself.
+The functions are pure; doctor_network.py gathers the facts.
 """
 
 from __future__ import annotations
@@ -13,16 +11,16 @@ from dataclasses import dataclass, field
 OK, WARNING, FAILURE = "ok", "warning", "failure"
 
 CLOCK_AHEAD_S = 0.5
-"""Beyond it timelines and logs of several nodes tell things in a wrong order."""
+"""Beyond this clock skew, the timelines and logs of several nodes show events out of order."""
 
 _DAY_S = 86400
 _NAMES_MAX = 8
-"""Nodes named in one line; of the others it tells how many."""
+"""The number of nodes that are listed by name. The rest are counted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One line of the report."""
+    """One line of the report. Its fields are keys of the --json output."""
 
     check: str
     level: str
@@ -35,16 +33,15 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class PortFacts:
-    """One of the two TCP ports that a node of this configuration would open.
+    """One of the two TCP ports that a node with these settings would open.
 
     Args:
-        setting: port or bulk_port.
-        host: to be bound.
-        number: 0: any that is free.
-        trouble: why it cannot be bound; "" where it can, or a node of this user has it.
-        holder: directory of the node of this user that listens there; "" where none does.
-        advertised: what others would be told, where that is not what is bound.
-        unreached: why what is sent to that does not arrive; "" where it does or was not tried.
+        setting: "port" or "bulk_port".
+        number: the port, or 0 for any.
+        bind_error: why it cannot be bound; "" if it can, or if a node of this user has it.
+        holder: the directory of this user's node that listens there, or "".
+        advertised: the advertised address, if it differs from the bound one.
+        echo_error: why connections to that address do not arrive; "" if they do or were not tried.
     """
 
     setting: str
@@ -62,8 +59,8 @@ class JoinFacts:
 
     Args:
         address: "HOST:PORT".
-        is_here: it is on this machine.
-        trouble: why it does not let us in; "" where it would, None where there is no key to try.
+        is_local: whether it is on this host.
+        error: why the handshake failed; "" if it succeeded, None if there was no key to try.
     """
 
     address: str
@@ -72,71 +69,75 @@ class JoinFacts:
 
 
 def judge_ports(ports: Sequence[PortFacts]) -> Iterator[Finding]:
-    """Say of each port whether a node could open it, and be reached there."""
+    """Report whether a node could open each port and be reached there."""
     for port in ports:
-        where = f"{port.host}, {'any that is free' if not port.number else port.number}"
+        label = f"{port.host}, {'any that is free' if not port.number else port.number}"
         option = f"--{port.setting.replace('_', '-')}"
         if port.trouble:
             yield Finding(
                 port.setting,
                 FAILURE,
-                f"{where}: {port.trouble}",
-                f"choose another one with {option}, or end what has it (ss -ltnp shows that);"
-                " --host names an address of this machine, --advertise what others dial",
+                f"{label}: {port.trouble}",
+                f"choose another one with {option}, or stop the program that has it (see ss"
+                " -ltnp); --host must be an address of this machine, and --advertise is"
+                " the address that others dial",
             )
         elif port.holder:
-            yield Finding(port.setting, OK, f"{where}: the node in {port.holder} has it")
+            yield Finding(port.setting, OK, f"{label}: the node in {port.holder} has it")
         elif port.unreached:
             yield Finding(
                 port.setting,
                 WARNING,
-                f"{where}: from here nothing arrives by {port.advertised}: {port.unreached}",
-                "others dial that address: let it lead here (NAT, firewall), or name another one"
-                " with --advertise and --bulk-advertise; some routers lead outside ways only",
+                f"{label}: a connection from here to {port.advertised} does not arrive:"
+                f" {port.unreached}",
+                "other nodes dial that address: forward it here (NAT, firewall), or name"
+                " another one with --advertise and --bulk-advertise; some routers forward"
+                " only connections from outside",
             )
         else:
-            told = f", reached by {port.advertised}" if port.advertised else ""
-            yield Finding(port.setting, OK, f"{where}{' is free' if port.number else ''}{told}")
+            suffix = f", reached by {port.advertised}" if port.advertised else ""
+            yield Finding(port.setting, OK, f"{label}{' is free' if port.number else ''}{suffix}")
     numbers = [port.number for port in ports if port.number]
     if len(numbers) > len(set(numbers)):
         yield Finding(
             "bulk_port",
             FAILURE,
             f"both ports are {numbers[0]}",
-            "a node listens at two ports: give --bulk-port another number, or none",
+            "a node listens on two ports: give --bulk-port another number, or omit it",
         )
 
 
 def judge_host(host: str, joins: Sequence[JoinFacts]) -> Iterator[Finding]:
-    """Say where the others could not reach a node that binds loopback."""
-    elsewhere = [each.address for each in joins if not each.is_here]
-    if elsewhere:
+    """Report a node that binds loopback but is to join a node on another host."""
+    remote = [each.address for each in joins if not each.is_here]
+    if remote:
         yield Finding(
             "host",
             FAILURE,
-            f"{host} is this machine alone, and {elsewhere[0]} is another one",
+            f"{host} is reachable only from this machine, and {remote[0]} is on another one",
             "leave --host out, or name the address at which the others reach this machine",
         )
 
 
 def judge_joins(joins: Sequence[JoinFacts]) -> Iterator[Finding]:
-    """Say whether the nodes to join are there and would let us in."""
+    """Report whether the nodes to join answer and accept this node's key."""
     for join in joins:
         if join.trouble is None:
             yield Finding(
                 "join",
                 WARNING,
-                f"{join.address} was not tried: there is no key to show",
-                "have keys made on the head (`zray-node keys issue`); --keys names their folder",
+                f"{join.address} was not tried: there is no key to present",
+                "create keys on the head (`zray-node keys issue`), and name their"
+                " directory with --keys",
             )
         elif join.trouble:
             yield Finding(
                 "join",
                 FAILURE,
-                f"no way into the node at {join.address}: {join.trouble}",
-                "compare with what `zray-node start --head` printed; see there whether it runs"
-                " (`zray-node status`) and which keys count (`zray-node keys list`); let firewalls"
-                " pass both of its ports",
+                f"cannot join the node at {join.address}: {join.trouble}",
+                "compare the address with the output of `zray-node start --head`; check on"
+                " that machine that the node runs (`zray-node status`) and which keys are"
+                " valid (`zray-node keys list`); open both of its ports in the firewall",
             )
         else:
             yield Finding("join", OK, f"the node at {join.address} answers, and would let us in")
@@ -147,16 +148,14 @@ def judge_joins(joins: Sequence[JoinFacts]) -> Iterator[Finding]:
 
 @dataclass(frozen=True, slots=True)
 class OwnKey:
-    """What a folder of keys has for one role.
+    """The state of a key directory's keys for one role.
 
     Args:
-        role: node, client or gateway.
-        member: whose it is.
-        state: of the one in use, as the list of keys has it; "" where that does not have it.
-        age_s: of the one in use, since it was listed.
-        waiting: further ones of the folder that count and are not in use.
-        elsewhere: newer ones of this member that count and whose secret is not in the folder.
-        older: other ones of this member that count still.
+        state: the active key's state in the ACL, or "" if it is not listed.
+        age_s: the time since the active key was listed.
+        waiting: the number of newer valid keys in the directory that are not active yet.
+        missing_secrets: the number of the member's newer valid keys that are not in the directory.
+        older: the number of the member's older keys that are still valid.
     """
 
     role: str
@@ -170,15 +169,14 @@ class OwnKey:
 
 @dataclass(frozen=True, slots=True)
 class KeyFacts:
-    """A folder of keys, or that there is to be none.
+    """The state of a key directory.
 
     Args:
-        directory: "" where nodes are to do without keys.
-        trouble: why it, or none, cannot be used: its mode, its owner, what is in it.
-        is_missing: nothing is there.
-        makes_them: a head that starts here would make keys.
-        own: one for each role that it has secrets for.
-        is_authority: keys are listed and revoked in it.
+        directory: its path, or "" for a cluster without keys.
+        error: why the keys, or running without keys, will not work.
+        is_missing: whether the key file is absent.
+        will_create: whether a head that starts here would create the keys.
+        own: an entry for each role with a secret key.
     """
 
     directory: str
@@ -190,11 +188,11 @@ class KeyFacts:
 
 
 def judge_keys(keys: KeyFacts) -> Iterator[Finding]:
-    """Say whether a folder of keys can be used, and which step of a rotation is still to come."""
+    """Report whether the keys are usable, and the next step of any rotation in progress."""
     if not keys.directory and not keys.trouble:
         yield Finding("keys", OK, "none: this machine only, and open to all of its users")
     elif keys.is_missing and keys.makes_them:
-        yield Finding("keys", OK, f"none in {keys.directory}: the head makes them when it starts")
+        yield Finding("keys", OK, f"none in {keys.directory}: the head creates them when it starts")
     elif keys.trouble:
         yield Finding("keys", FAILURE, keys.trouble)
     else:
@@ -208,29 +206,29 @@ def _judge_own(keys: KeyFacts, own: OwnKey) -> Finding:
     issue = f"on the head: zray-node keys issue {own.member} --role {own.role} --out NEW"
     if own.state not in ("valid", "retired"):
         state = "was revoked" if own.state else "is not in the list of keys"
-        return Finding(check, FAILURE, f"the {name} {state}", f"have another one made, {issue}")
+        return Finding(check, FAILURE, f"the {name} {state}", f"create another one {issue}")
     if own.elsewhere:
         return Finding(
             check,
             FAILURE if own.state == "retired" else WARNING,
-            f"the {name} is being replaced: a newer one counts, and its secret is not here",
-            "bring the folder that `zray-node keys issue` has made to this machine",
+            f"the {name} is being replaced: a newer key is valid, and its secret is not here",
+            "copy the directory that `zray-node keys issue` has created to this machine",
         )
     if own.state == "retired":
-        found = f"the {name} opens no new connection: it was retired"
-        return Finding(check, FAILURE, found, f"have another one made, {issue}")
+        detail = f"the {name} opens no new connection: it was retired"
+        return Finding(check, FAILURE, detail, f"create another one {issue}")
     if own.waiting:
         return Finding(
             check,
             WARNING,
-            f"a rotation has begun: {own.waiting} further {name} wait to be used",
+            f"a rotation has begun: {own.waiting} newer {name} not activated yet",
             f"zray-node keys activate --role {own.role}, then zray-node keys retire {own.member}",
         )
     if own.older and keys.is_authority:
         return Finding(
             check,
             WARNING,
-            f"a rotation has not ended: {own.older} older {name} count still",
+            f"a rotation has not ended: {own.older} older {name} still valid",
             f"zray-node keys retire {own.member}",
         )
     age = f"{own.age_s / _DAY_S:.0f} days old"
@@ -245,14 +243,14 @@ class NodeFacts:
     """A node of the running cluster.
 
     Args:
-        node: its id, in hex.
+        node: its id in hex.
         machine: its host name.
         state: ALIVE, DRAINING or SILENT.
-        message: why it is not ALIVE.
-        is_asked: the one that was asked, on this machine.
-        clock_ahead_s: its clock less that of the one asked.
-        versions: by name; {} where it does not say.
-        unreached: why it is not reached from here, by address; None where that was not tried.
+        message: the reason if it is not ALIVE.
+        is_local: whether it is the node that was queried.
+        clock_ahead_s: its clock minus that of the queried node.
+        versions: its package versions, or {} if it reports none.
+        unreachable: the errors of connecting to it from here, by address; None if not tried.
     """
 
     node: str
@@ -267,12 +265,12 @@ class NodeFacts:
 
 @dataclass(frozen=True, slots=True)
 class _Agreement:
-    """In what two versions have to agree.
+    """The rule for comparing a package's versions across nodes.
 
     Args:
-        parts: how many of their parts; 0: all.
-        level: of a difference.
-        why: what comes of one.
+        parts: the number of leading version components that must match; 0 for all.
+        level: the severity of a mismatch.
+        advice: its consequence or remedy.
     """
 
     parts: int
@@ -281,7 +279,7 @@ class _Agreement:
 
 
 _AGREEMENTS = {
-    "zray": _Agreement(0, WARNING, "let all nodes run the same release"),
+    "zray": _Agreement(0, WARNING, "run the same release on all nodes"),
     "python": _Agreement(
         2, FAILURE, "functions and classes of one minor version do not load in another"
     ),
@@ -294,35 +292,35 @@ _AGREEMENTS = {
 
 
 def judge_nodes(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
-    """Say whether the nodes of a cluster are there, reachable, and agree in clock and versions."""
-    speaking = [each for each in nodes if each.state != "SILENT"]
+    """Report whether the nodes are alive and reachable, and agree in clock and versions."""
+    responsive = [each for each in nodes if each.state != "SILENT"]
     silent = [each for each in nodes if each.state == "SILENT"]
-    yield Finding("nodes", OK, f"{len(speaking)} answer")
+    yield Finding("nodes", OK, f"{len(responsive)} answer")
     for each in silent[:_NAMES_MAX]:
         yield Finding(
             "nodes",
             WARNING,
-            f"{_name(each)} says nothing: {each.message}",
-            "look at node.log on its machine, and let firewalls pass its ports",
+            f"{_name(each)} is silent: {each.message}",
+            "check node.log on its machine, and open its ports in the firewall",
         )
     if len(silent) > _NAMES_MAX:
-        yield Finding("nodes", WARNING, f"{len(silent) - _NAMES_MAX} more say nothing")
-    yield from _judge_reach(speaking)
-    yield from _judge_clocks(speaking)
-    yield from _judge_versions(speaking)
+        yield Finding("nodes", WARNING, f"{len(silent) - _NAMES_MAX} more are silent")
+    yield from _judge_reach(responsive)
+    yield from _judge_clocks(responsive)
+    yield from _judge_versions(responsive)
 
 
 def _judge_reach(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
     tried = [each for each in nodes if each.unreached is not None]
     unreached = [(each, *pair) for each in tried for pair in (each.unreached or {}).items()]
     for each, address, reason in unreached[:_NAMES_MAX]:
-        own = "this node's own address" if each.is_asked else f"an address of {_name(each)}"
+        description = "this node's own address" if each.is_asked else f"an address of {_name(each)}"
         yield Finding(
             "addresses",
             WARNING if each.is_asked else FAILURE,
-            f"{own}, {address}, is not reached from here: {reason}",
-            "let firewalls pass both ports of every node; behind NAT say with --advertise and"
-            " --bulk-advertise what others dial",
+            f"{description}, {address}, is not reached from here: {reason}",
+            "open both ports of every node in the firewall; behind NAT, give the addresses"
+            " that others dial with --advertise and --bulk-advertise",
         )
     if len(unreached) > _NAMES_MAX:
         more = len(unreached) - _NAMES_MAX
@@ -332,34 +330,35 @@ def _judge_reach(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
 
 
 def _judge_clocks(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
-    off = sorted(
+    skewed = sorted(
         (each for each in nodes if abs(each.clock_ahead_s) > CLOCK_AHEAD_S),
         key=lambda each: -abs(each.clock_ahead_s),
     )
-    for each in off[:_NAMES_MAX]:
+    for each in skewed[:_NAMES_MAX]:
         yield Finding(
             "clocks",
             WARNING,
             f"the clock of {_name(each)} is {each.clock_ahead_s:+.1f} s from this machine's",
-            "run NTP on both: times in logs and in lists tell another order than things had",
+            "run NTP on both: otherwise logs and lists show events out of order",
         )
-    if len(off) > _NAMES_MAX:
-        yield Finding("clocks", WARNING, f"{len(off) - _NAMES_MAX} more clocks are off")
+    if len(skewed) > _NAMES_MAX:
+        yield Finding("clocks", WARNING, f"{len(skewed) - _NAMES_MAX} more clocks are off")
     others = [abs(each.clock_ahead_s) for each in nodes if not each.is_asked]
-    if others and not off:
+    if others and not skewed:
         yield Finding("clocks", OK, f"of all nodes within {max(others) * 1e3:.0f} ms of this one's")
 
 
 def _judge_versions(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
     agreed = True
-    mute = [each for each in nodes if not each.versions]
-    if mute:
+    unreported = [each for each in nodes if not each.versions]
+    if unreported:
         agreed = False
         yield Finding(
             "versions",
             WARNING,
-            f"{_names(mute)} {'does' if len(mute) == 1 else 'do'} not say which release it runs",
-            "let all nodes run the same release",
+            f"{_names(unreported)} {'does' if len(unreported) == 1 else 'do'} not say which"
+            " release it runs",
+            "run the same release on all nodes",
         )
     for name, agreement in _AGREEMENTS.items():
         groups: dict[str, list[NodeFacts]] = {}
@@ -369,12 +368,12 @@ def _judge_versions(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
         if len(groups) < 2:
             continue
         agreed = False
-        told = "; ".join(f"{version} on {_names(group)}" for version, group in groups.items())
-        yield Finding("versions", agreement.level, f"{name} {told}", agreement.why)
+        summary = "; ".join(f"{version} on {_names(group)}" for version, group in groups.items())
+        yield Finding("versions", agreement.level, f"{name} {summary}", agreement.why)
     if agreed and nodes:
         own = next((each for each in nodes if each.is_asked), nodes[0]).versions
-        shown = ", ".join(f"{name} {own[name]}" for name in ("zray", "python", "libzmq"))
-        yield Finding("versions", OK, f"{len(nodes)} nodes agree: {shown}")
+        listing = ", ".join(f"{name} {own[name]}" for name in ("zray", "python", "libzmq"))
+        yield Finding("versions", OK, f"{len(nodes)} nodes agree: {listing}")
 
 
 def _part(version: str, parts: int) -> str:
@@ -386,6 +385,6 @@ def _name(node: NodeFacts) -> str:
 
 
 def _names(nodes: Sequence[NodeFacts]) -> str:
-    shown = ", ".join(map(_name, nodes[:_NAMES_MAX]))
+    listed = ", ".join(map(_name, nodes[:_NAMES_MAX]))
     more = len(nodes) - _NAMES_MAX
-    return f"{shown} and {more} more" if more > 0 else shown
+    return f"{listed} and {more} more" if more > 0 else listed

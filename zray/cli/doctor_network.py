@@ -1,9 +1,7 @@
-"""What `zray-node doctor` looks at beyond this machine: ports, keys, other nodes.
+"""Gathers the facts about ports, keys and other nodes for `zray-node doctor`.
 
-What    Gathers the facts of the ports and the keys that a node of this configuration would have,
-        of the node that it is to join, and of the cluster of the node that runs here; what they
-        mean is said in zray/cli/doctor_checks.py.
-Never   joins anything, changes a file, or waits long for who does not answer.
+It examines the node that these settings would start, the node that it would join, and the cluster
+of a node that is running here. It joins no cluster and changes no file.
 """
 
 from __future__ import annotations
@@ -39,18 +37,13 @@ if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys, Role
 
 _ANSWER_S = 2.0
-"""Who has not answered a connection by then is not reached."""
+"""The connect timeout after which an address counts as unreachable."""
 _DIALLED_MAX = 256
-"""Nodes whose addresses are tried; the others are taken at the word of their links."""
+"""The number of nodes that are dialled. For the others, the state of their links is trusted."""
 
 
-def network_findings(given: Mapping[str, Any], directory: str | None) -> Iterator[Finding]:
-    """Yield what there is to say of ports, keys and the cluster.
-
-    Args:
-        given: settings of the command line, as of `zray-node start`.
-        directory: of the node whose cluster is looked at; None: there is none.
-    """
+def network_findings(arguments: Mapping[str, Any], directory: str | None) -> Iterator[Finding]:
+    """Yield the findings about ports, keys and the cluster. The arguments are as for doctor()."""
     status = None
     if directory is not None:
         try:
@@ -59,14 +52,14 @@ def network_findings(given: Mapping[str, Any], directory: str | None) -> Iterato
             advice = "see its node.log; `zray-node stop --force` ends a node that hangs"
             yield Finding("node", FAILURE, str(error), advice)
     try:
-        settings = config.resolve(given, called="zray-node doctor").cluster()
+        settings = config.resolve(arguments, called="zray-node doctor").cluster()
     except errors.OptionError:
-        return  # The check of the settings says so.
+        return  # The settings check reports this.
     running = None if status is None else status["cluster"]
     if settings is not None:
         yield from _own_side(settings)
     elif running is None:
-        yield Finding("port", OK, "none: a node that stays alone opens no TCP port")
+        yield Finding("port", OK, "none: a standalone node opens no TCP port")
     for keys in _key_folders(settings, running):
         yield from judge_keys(keys)
     if directory is not None and status is not None and running is not None:
@@ -74,12 +67,12 @@ def network_findings(given: Mapping[str, Any], directory: str | None) -> Iterato
 
 
 def _status(directory: str) -> dict[str, Any]:
-    with Observer(directory) as observer:
-        found: dict[str, Any] = observer.ask("status")
-    return found
+    with Observer(directory) as client:
+        status: dict[str, Any] = client.ask("status")
+    return status
 
 
-# -- a node that would start here ------------------------------------------------------------------
+# -- the node that these settings would start ----------------------------------------------------
 
 
 def _own_side(settings: Mapping[str, Any]) -> Iterator[Finding]:
@@ -94,12 +87,12 @@ def _own_side(settings: Mapping[str, Any]) -> Iterator[Finding]:
         yield Finding(
             "join",
             FAILURE,
-            f"there is no way to {joins[0].removeprefix('tcp://')}: {reason.lower()}",
-            "check the address, or say with --host how this node is reached",
+            f"there is no route to {joins[0].removeprefix('tcp://')}: {reason.lower()}",
+            "check the address, or set --host to the address at which this node is reached",
         )
         return
-    without = settings.get("keys") == NO_KEYS
-    if without:
+    without_keys = settings.get("keys") == NO_KEYS
+    if without_keys:
         try:
             check_binding(host, None)
         except errors.SecurityError as error:
@@ -107,20 +100,22 @@ def _own_side(settings: Mapping[str, Any]) -> Iterator[Finding]:
         else:
             yield from judge_keys(KeyFacts(""))
     yield from judge_ports([_port_facts(name, host, settings) for name in ("port", "bulk_port")])
-    facts = _join_facts(joins, None if without else _usable_keys(settings.get("keys")), without)
+    facts = _join_facts(
+        joins, None if without_keys else _usable_keys(settings.get("keys")), without_keys
+    )
     if is_loopback(host):
         yield from judge_host(host, facts)
     yield from judge_joins(facts)
 
 
-def _usable_keys(folder: str | None) -> ClusterKeys | None:
-    """Return the keys that a node would show; None where it has none that can be used."""
+def _usable_keys(key_directory: str | None) -> ClusterKeys | None:
+    """Return the keys that a node would present, or None if they are unusable."""
     from zray.net.curve import ClusterKeys
 
     try:
-        return ClusterKeys.load(folder)
+        return ClusterKeys.load(key_directory)
     except errors.SecurityError:
-        return None  # The check of the keys says why.
+        return None  # The key check reports the reason.
 
 
 def _join_facts(
@@ -128,17 +123,17 @@ def _join_facts(
 ) -> list[JoinFacts]:
     from zray.net.addresses import is_loopback
 
-    found = None if keys is None and not without_keys else _troubles(joins, keys)
+    failures = None if keys is None and not without_keys else _troubles(joins, keys)
     facts = []
     for each in joins:
-        shown = each.removeprefix("tcp://")
-        trouble = None if found is None else found.get(each, "")
-        facts.append(JoinFacts(shown, is_loopback(shown.rpartition(":")[0]), trouble))
+        address = each.removeprefix("tcp://")
+        failure = None if failures is None else failures.get(each, "")
+        facts.append(JoinFacts(address, is_loopback(address.rpartition(":")[0]), failure))
     return facts
 
 
 def _troubles(addresses: Sequence[str], keys: ClusterKeys | None) -> dict[str, str]:
-    """Return which ports do not let us in, with the key that gives most rights."""
+    """Return the handshake errors by address, using the most privileged key."""
     from zray.net.connectivity_check import troubles
     from zray.net.curve import Role
 
@@ -155,19 +150,19 @@ def _port_facts(name: str, host: str, settings: Mapping[str, Any]) -> PortFacts:
 
     number = int(settings.get(name) or 0)
     holder = _holders().get(number, "") if number else ""
-    trouble = "" if holder else binding_trouble(host, number)
-    told = settings.get("advertise")
+    failure = "" if holder else binding_trouble(host, number)
+    advertise = settings.get("advertise")
     if name == "bulk_port":
-        # The port of --advertise is that of the links alone.
-        told = settings.get("bulk_advertise") or _host_alone(told)
-    outside = advertised(host, number, told)
-    if outside == advertised(host, number, None) and host not in ("0.0.0.0", "::", "*"):
-        return PortFacts(name, host, number, trouble, holder)
-    unreached = ""
-    if not trouble and not holder:
-        unreached = echo_trouble(host, number, outside, _ANSWER_S)
-    shown = outside.removeprefix("tcp://").removesuffix(":0")
-    return PortFacts(name, host, number, trouble, holder, shown, unreached)
+        # The port in --advertise applies only to the peer port.
+        advertise = settings.get("bulk_advertise") or _host_alone(advertise)
+    external = advertised(host, number, advertise)
+    if external == advertised(host, number, None) and host not in ("0.0.0.0", "::", "*"):
+        return PortFacts(name, host, number, failure, holder)
+    unreachable = ""
+    if not failure and not holder:
+        unreachable = echo_trouble(host, number, external, _ANSWER_S)
+    address = external.removeprefix("tcp://").removesuffix(":0")
+    return PortFacts(name, host, number, failure, holder, address, unreachable)
 
 
 def _host_alone(advertise: str | None) -> str | None:
@@ -179,10 +174,10 @@ def _host_alone(advertise: str | None) -> str | None:
 
 
 def _holders() -> dict[int, str]:
-    """Return by TCP port which node of this user listens there."""
+    """Return the directories of this user's nodes, by the TCP ports that they listen on."""
     import psutil
 
-    found = {}
+    by_port = {}
     for path in node_directories():
         pid = node_directory.holder_pid(path)
         if pid is None:
@@ -190,11 +185,11 @@ def _holders() -> dict[int, str]:
         try:
             connections = psutil.Process(pid).net_connections(kind="tcp")
         except psutil.Error:
-            continue  # It has ended meanwhile.
+            continue  # It has exited in the meantime.
         for each in connections:
             if each.status == psutil.CONN_LISTEN:
-                found[each.laddr.port] = path
-    return found
+                by_port[each.laddr.port] = path
+    return by_port
 
 
 # -- keys ------------------------------------------------------------------------------------------
@@ -203,80 +198,83 @@ def _holders() -> dict[int, str]:
 def _key_folders(
     settings: Mapping[str, Any] | None, running: Mapping[str, Any] | None
 ) -> Iterator[KeyFacts]:
-    """Yield the folder that a node would use, that of the one that runs, or the user's, if any."""
+    """Yield the facts for the configured keys and the running node's, or else the default ones."""
     from zray.net import key_files
     from zray.net.curve import default_directory
 
     seen = set()
     if settings is not None:
         chosen = settings.get("keys") or default_directory()
-        folder = "" if chosen == NO_KEYS else os.path.abspath(chosen)
-        seen.add(folder)
-        if folder:
-            yield _key_facts(folder, makes_them=not settings.get("join"))
+        key_directory = "" if chosen == NO_KEYS else os.path.abspath(chosen)
+        seen.add(key_directory)
+        if key_directory:
+            yield _key_facts(key_directory, makes_them=not settings.get("join"))
     if running is not None:
-        folder = os.path.abspath(running["keys"]) if running["keys"] else ""
-        if folder not in seen:
-            yield _key_facts(folder, makes_them=False)
+        key_directory = os.path.abspath(running["keys"]) if running["keys"] else ""
+        if key_directory not in seen:
+            yield _key_facts(key_directory, makes_them=False)
     elif settings is None and key_files.has_keys(default_directory()):
         yield _key_facts(os.path.abspath(default_directory()), makes_them=False)
 
 
-def _key_facts(folder: str, *, makes_them: bool) -> KeyFacts:
+def _key_facts(key_directory: str, *, makes_them: bool) -> KeyFacts:
     from zray.net import key_files
     from zray.net.curve import ClusterKeys
 
-    if not folder:
+    if not key_directory:
         return KeyFacts("")
-    is_missing = not key_files.has_keys(folder)
+    is_missing = not key_files.has_keys(key_directory)
     try:
-        keys = ClusterKeys.load(folder)
+        keys = ClusterKeys.load(key_directory)
     except errors.SecurityError as error:
-        return KeyFacts(folder, str(error), is_missing, makes_them)
+        return KeyFacts(key_directory, str(error), is_missing, makes_them)
     own = tuple(_own_key(keys, role) for role in keys.roles)
-    return KeyFacts(folder, own=own, is_authority=keys.is_authority)
+    return KeyFacts(key_directory, own=own, is_authority=keys.is_authority)
 
 
 def _own_key(keys: ClusterKeys, role: Role) -> OwnKey:
-    roster, pairs, member = keys.roster, keys.pairs(role), keys.member(role)
-    valid = roster.valid_keys(member)  # The newest first.
-    # Of a rotation's last step on the head nothing is left; elsewhere another folder replaces this.
+    acl, pairs, member = keys.roster, keys.pairs(role), keys.member(role)
+    valid = acl.valid_keys(member)  # The newest key comes first.
+    # Retiring the keys removes their secrets on the head, so there may be no pair left.
     in_use = pairs[0].public if pairs else b""
-    listed = roster.by_public.get(in_use)
+    listed = acl.by_public.get(in_use)
     secrets = {pair.public for pair in pairs}
-    place = valid.index(in_use) if in_use in valid else len(valid)
+    position = valid.index(in_use) if in_use in valid else len(valid)
     return OwnKey(
         str(role),
         member,
         "" if listed is None else str(listed.state),
         0.0 if listed is None else max(0.0, time.time() - listed.since),
-        waiting=sum(pair.public in valid for pair in pairs[1:] if valid.index(pair.public) < place),
-        elsewhere=sum(key not in secrets for key in valid[:place]),
-        older=len(valid[place + 1 :]),
+        waiting=sum(
+            pair.public in valid for pair in pairs[1:] if valid.index(pair.public) < position
+        ),
+        elsewhere=sum(key not in secrets for key in valid[:position]),
+        older=len(valid[position + 1 :]),
     )
 
 
-# -- the cluster that runs -------------------------------------------------------------------------
+# -- the running cluster -------------------------------------------------------------------------
 
 
-def _running(directory: str, here: str, cluster: Mapping[str, Any]) -> Iterator[Finding]:
+def _running(directory: str, local_node: str, cluster: Mapping[str, Any]) -> Iterator[Finding]:
     if cluster["security"]["unreadable_keys"]:
         yield Finding(
             "keys",
             FAILURE,
-            f"the node in {directory} lets nobody new in: {cluster['security']['unreadable_keys']}",
-            "put the folder right: the node takes it up by itself",
+            f"the node in {directory} rejects all new connections:"
+            f" {cluster['security']['unreadable_keys']}",
+            "repair the key directory; the node reloads it automatically",
         )
     for address, reason in cluster["refused"].items():
         yield Finding(
             "join",
             FAILURE,
-            f"the node in {directory} is not let in at {address.removeprefix('tcp://')}: {reason}",
-            "let both run the same release; or have keys made on the head (`zray-node keys issue`)",
+            f"the node in {directory} is rejected by {address.removeprefix('tcp://')}: {reason}",
+            "run the same release on both, or create keys on the head (`zray-node keys issue`)",
         )
-    with Observer(directory) as observer:
-        found = observer.ask("cluster_status")
-    rows = [row for row in found["nodes"] if row["state"] != "DEAD"]
+    with Observer(directory) as client:
+        status = client.ask("cluster_status")
+    rows = [row for row in status["nodes"] if row["state"] != "DEAD"]
     addresses = {
         row[column]: row["node_id"]
         for row in rows[:_DIALLED_MAX]
@@ -284,16 +282,16 @@ def _running(directory: str, here: str, cluster: Mapping[str, Any]) -> Iterator[
         if row["state"] != "SILENT" and row[column]
     }
     keys = _usable_keys(cluster["keys"]) if cluster["keys"] else None
-    # Without a key to show nobody could be asked; what is wrong with the keys is said already.
+    # Dialling needs a usable key. The key check has already reported its absence.
     tried = keys is not None or not cluster["keys"]
-    unreached: dict[str, dict[str, str]] = {node: {} for node in addresses.values() if tried}
-    for address, trouble in _troubles(list(addresses), keys).items() if tried else ():
-        unreached[addresses[address]][address.removeprefix("tcp://")] = trouble
-    yield from judge_nodes([_node_facts(row, here, unreached) for row in rows])
+    unreachable: dict[str, dict[str, str]] = {node: {} for node in addresses.values() if tried}
+    for address, failure in _troubles(list(addresses), keys).items() if tried else ():
+        unreachable[addresses[address]][address.removeprefix("tcp://")] = failure
+    yield from judge_nodes([_node_facts(row, local_node, unreachable) for row in rows])
 
 
 def _node_facts(
-    row: Mapping[str, Any], here: str, unreached: Mapping[str, Mapping[str, str]]
+    row: Mapping[str, Any], local_node: str, unreachable: Mapping[str, Mapping[str, str]]
 ) -> NodeFacts:
     node = row["node_id"]
     return NodeFacts(
@@ -301,8 +299,8 @@ def _node_facts(
         row["node_name"],
         row["state"],
         row["state_message"],
-        node == here,
+        node == local_node,
         row["clock_ahead_s"],
         row["versions"],
-        unreached.get(node),
+        unreachable.get(node),
     )

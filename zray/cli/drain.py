@@ -1,9 +1,4 @@
-"""`zray-node drain`: a node leaves its cluster, and nothing is lost with it.
-
-What    Asks the node here to ask the other one, then follows what that one still waits for until
-        it is gone, stays after all, or the caller has enough.
-Never   ends a node by itself.
-"""
+"""`zray-node drain`, which asks a node to leave its cluster and follows its progress."""
 
 from __future__ import annotations
 
@@ -16,67 +11,65 @@ from zray.launch.admin_client import Observer
 
 _POLL_S = 0.1
 _GRACE_S = 5.0
-"""The node itself keeps the time; this is how long its word may take to come here."""
+"""The draining node enforces the timeout. This allows extra time for its report to arrive."""
 
 
-def drain(directory: str, wanted: str, *, timeout_s: float, force: bool, as_json: bool) -> int:
-    """Have a node leave; returns the exit code: 0 when it is gone, 1 where it stays.
+def drain(directory: str, target: str, *, timeout_s: float, force: bool, as_json: bool) -> int:
+    """Drain a node. Return 0 if it has left, and 1 if it stays.
 
     Args:
-        directory: of the node here that is asked.
-        wanted: the beginning of the other's id; "self" for the one here.
-        timeout_s: how long it may take.
-        force: end the node after that, whatever is lost.
+        directory: the directory of the local node, which forwards the request.
+        target: a prefix of the node's id, or "self" for the local node.
+        force: whether to stop the node after the timeout, even if work is lost.
 
-    Raises:
-        OptionError: no node has that id, or several begin so.
+    Raises OptionError unless exactly one node matches.
     """
-    with Observer(directory) as observer:
-        node = _find(observer.ask("nodes"), wanted, directory)
-        observer.drain(bytes.fromhex(node), timeout_s, force=force)
-        waits = _follow(observer, node, timeout_s, quiet=as_json)
+    with Observer(directory) as client:
+        node = _find(client.ask("nodes"), target, directory)
+        client.drain(bytes.fromhex(node), timeout_s, force=force)
+        blockers = _follow(client, node, timeout_s, quiet=as_json)
     if as_json:
-        print(json.dumps({"node": node, "gone": waits is None, "waited_for": waits or []}))
-    elif waits is None:
+        print(json.dumps({"node": node, "gone": blockers is None, "waited_for": blockers or []}))
+    elif blockers is None:
         print(f"node {node} has left")
     else:
-        print(f"node {node} stays: {'; '.join(waits) or 'it did not say why'}")
-    return 0 if waits is None else 1
+        print(f"node {node} stays: {'; '.join(blockers) or 'it did not say why'}")
+    return 0 if blockers is None else 1
 
 
-def _find(nodes: list[dict[str, Any]], wanted: str, directory: str) -> str:
-    if wanted == "self":
-        found = [row["NodeID"] for row in nodes if row["Directory"] == directory][:1]
+def _find(nodes: list[dict[str, Any]], target: str, directory: str) -> str:
+    if target == "self":
+        matches = [row["NodeID"] for row in nodes if row["Directory"] == directory][:1]
     else:
-        found = [row["NodeID"] for row in nodes if row["NodeID"].startswith(wanted.lower())]
-    if len(found) != 1:
+        matches = [row["NodeID"] for row in nodes if row["NodeID"].startswith(target.lower())]
+    if len(matches) != 1:
         known = ", ".join(row["NodeID"] for row in nodes)
         raise errors.OptionError(
-            f"{'no node has' if not found else 'several nodes have'} an id that begins with"
-            f" {wanted!r}; there are {known}",
+            f"{'no node has' if not matches else 'several nodes have'} an id that begins with"
+            f" {target!r}; there are {known}",
             option="node",
         )
-    return str(found[0])
+    return str(matches[0])
 
 
-def _follow(observer: Observer, node: str, timeout_s: float, *, quiet: bool) -> list[str] | None:
-    """Return None when the node is gone, else what it waited for when it stayed."""
-    waits: list[str] = []
+def _follow(client: Observer, node: str, timeout_s: float, *, quiet: bool) -> list[str] | None:
+    """Wait for a drain. Return None if the node has left, or else what blocked it."""
+    blockers: list[str] = []
     begun = False
     deadline = time.monotonic() + timeout_s + _GRACE_S
     while time.monotonic() < deadline:
         try:
-            rows = {row["NodeID"]: row for row in observer.ask("nodes")}
+            rows = {row["NodeID"]: row for row in client.ask("nodes")}
         except errors.NodeDiedError:
-            return None  # It was the one here.
+            return None  # The local node was the one to leave.
         if node not in rows:
             return None
         leaving = rows[node]["Leaving"]
         if leaving is not None:
-            if leaving != waits and leaving and not quiet:
+            if leaving != blockers and leaving and not quiet:
                 print(f"waiting for: {'; '.join(leaving)}", flush=True)
-            begun, waits = True, leaving or waits
+            begun, blockers = True, leaving or blockers
         elif begun:
-            return waits
+            return blockers
         time.sleep(_POLL_S)
-    return waits
+    return blockers

@@ -1,8 +1,4 @@
-"""What `zray-node` says when a command fails, and with which exit code it ends.
-
-What    zray's own errors become a line on stderr, or of JSON.
-Never   hides the traceback of any other error.
-"""
+"""Maps the errors of `zray-node` commands to messages and exit codes."""
 
 from __future__ import annotations
 
@@ -17,11 +13,11 @@ from zray import errors
 from zray.cli import nodes
 
 _UsageError: Any = typer.BadParameter.__base__
-"""That of click, of which some releases of typer have a copy of their own."""
+"""click's UsageError. Some releases of typer bundle their own copy of click."""
 
 
 def guarded(command: Callable[[], Any], *, as_json: bool) -> int:
-    """Run a command; zray's own errors become a line on stderr and an exit code."""
+    """Run a command and return its exit code. Only zray's own errors lose their traceback."""
     try:
         status = command()
         return status if isinstance(status, int) else 0
@@ -39,7 +35,7 @@ def guarded(command: Callable[[], Any], *, as_json: bool) -> int:
             return 3
         return 2 if isinstance(error, errors.OptionError) else 1
     except BrokenPipeError:
-        # Who read our output has left, as in `zray-node logs | head`.
+        # The reader of the output has exited, as in `zray-node logs | head`.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
 

@@ -1,9 +1,4 @@
-"""What `zray-node gateway` does.
-
-What    Reads what is exported and to whom, says where clients find it, and serves them until it is
-        told to end.
-Never   starts a node: who exports actors has one.
-"""
+"""`zray-node gateway`, which serves the exported actors of a running cluster."""
 
 from __future__ import annotations
 
@@ -29,7 +24,7 @@ def gateway(
     address: str | None,
     keys: str | None,
 ) -> int:
-    """Serve clients until SIGTERM or Ctrl-C; returns the exit code."""
+    """Serve clients until SIGTERM or Ctrl-C, and return the exit code."""
     if directory is not None and address is not None:
         raise errors.OptionError("--dir and --address exclude each other", option="dir")
     exports = Exports(names, _by_member(allowed))
@@ -42,10 +37,12 @@ def gateway(
     from zray.net.gateway_router import is_open
 
     members = None
-    if keys != NO_KEYS and (allowed or not is_open(bind)):  # Who may do what has to say who it is.
+    if keys != NO_KEYS and (allowed or not is_open(bind)):  # --allow needs authenticated clients.
         members = ClusterKeys.load(None if keys is None else os.path.expanduser(keys))
     elif allowed:
-        raise errors.OptionError("--allow names members, who are known by keys", option="allow")
+        raise errors.OptionError(
+            "--allow needs keys, because members are identified by their keys", option="allow"
+        )
 
     logging.basicConfig(stream=sys.stderr, format="%(asctime)s %(message)s")
     try:
@@ -61,13 +58,13 @@ def gateway(
 
 
 def _by_member(allowed: Iterable[str]) -> dict[str, list[str]]:
-    """Return what each member may call, of ["MEMBER=NAME", …]."""
-    found: dict[str, list[str]] = {}
+    """Parse ["MEMBER=NAME", ...] into the names that each member may call."""
+    by_member: dict[str, list[str]] = {}
     for each in allowed:
         member, equals, name = each.partition("=")
         if not (member and equals and name):
             raise errors.OptionError(
                 f"--allow {each}: give MEMBER=ACTOR or MEMBER=ACTOR.METHOD", option="allow"
             )
-        found.setdefault(member, []).append(name)
-    return found
+        by_member.setdefault(member, []).append(name)
+    return by_member

@@ -1,8 +1,6 @@
-"""`zray-node gcs`: which nodes share the cluster's tables, and which of them leads.
+"""`zray-node gcs`, which shows and changes the voters that replicate the GCS tables.
 
-What    Shows how far each is and what one more loss would cost; adds one, takes one out, or has it
-        lead.
-Never   decides by itself who is to have the tables: people choose machines that are to stay.
+Voters are never chosen automatically, because only the operator knows which hosts will stay.
 """
 
 from __future__ import annotations
@@ -20,7 +18,10 @@ from zray.launch.admin_client import Observer
 
 app = typer.Typer(
     name="gcs",
-    help="Show the nodes that share the cluster's tables, add one, take one out, or have it lead.",
+    help=(
+        "Show or change the voters that replicate the GCS tables, and back up or recover the"
+        " tables."
+    ),
 )
 
 for _command in (backup.backup, backup.recover):
@@ -28,7 +29,9 @@ for _command in (backup.backup, backup.recover):
 
 Which = Annotated[
     str,
-    typer.Argument(metavar="NODE", help="The beginning of its id, or its address, or: self"),
+    typer.Argument(
+        metavar="NODE", help="A prefix of the node's id, its address, or self for the local node."
+    ),
 ]
 _ADDED_S = 20.0
 _POLL_S = 0.05
@@ -36,66 +39,68 @@ _POLL_S = 0.05
 
 @app.callback(invoke_without_command=True)
 def show(context: typer.Context, directory: Dir = None, as_json: Json = False) -> None:
-    """Show who leads, how far the others are, and what may still be lost."""
+    """Show the leader, the replicas' lag, and how many failures the GCS can tolerate."""
     if context.invoked_subcommand is None:
-        with Observer(nodes.running(directory)) as observer:
-            _print(observer.voters(), as_json=as_json)
+        with Observer(nodes.running(directory)) as client:
+            _print(client.voters(), as_json=as_json)
 
 
 @app.command()
 def add(node: Which, directory: Dir = None, as_json: Json = False) -> None:
-    """Have a node share the tables as well, also after its next start.
+    """Make a node replicate the GCS tables, also after it restarts.
 
-    It gets a vote when there are three, or five: of two, both would have to live.
+    It becomes a voter once there are three replicas, or five. Until then it is a learner, because
+    two voters would both have to be alive.
     """
-    with Observer(nodes.running(directory)) as observer:
-        wanted = _find(observer, node)
-        rows = observer.voters("add", bytes.fromhex(wanted))
-        (address,) = (_address(row) for row in observer.ask("nodes") if row["NodeID"] == wanted)
+    with Observer(nodes.running(directory)) as client:
+        target = _find(client, node)
+        rows = client.voters("add", bytes.fromhex(target))
+        (address,) = (_address(row) for row in client.ask("nodes") if row["NodeID"] == target)
         deadline = time.monotonic() + _ADDED_S
         while address not in (row["address"] for row in rows):
             if time.monotonic() > deadline:
                 raise errors.GcsUnavailableError(
-                    f"node {wanted} has not taken the tables in {_ADDED_S:g} s: see its node.log"
+                    f"node {target} has not started to replicate the tables after"
+                    f" {_ADDED_S:g} s: see its node.log"
                 )
             time.sleep(_POLL_S)
-            rows = observer.voters()
+            rows = client.voters()
         _print(rows, as_json=as_json)
 
 
 @app.command()
 def remove(node: Which, directory: Dir = None, as_json: Json = False) -> None:
-    """Have a node share the tables no more; it goes on running work."""
+    """Stop replicating the GCS tables on a node. The node keeps running tasks and actors."""
     _change("remove", node, directory, as_json=as_json)
 
 
 @app.command()
 def lead(node: Which, directory: Dir = None, as_json: Json = False) -> None:
-    """Have the tables led from this node, as before its present leader is to leave."""
+    """Transfer the GCS leadership to a voter, for example before you stop the current leader."""
     _change("lead", node, directory, as_json=as_json)
 
 
-def _change(op: str, wanted: str, directory: str | None, *, as_json: bool) -> None:
-    with Observer(nodes.running(directory)) as observer:
-        _print(observer.voters(op, bytes.fromhex(_find(observer, wanted))), as_json=as_json)
+def _change(op: str, target: str, directory: str | None, *, as_json: bool) -> None:
+    with Observer(nodes.running(directory)) as client:
+        _print(client.voters(op, bytes.fromhex(_find(client, target))), as_json=as_json)
 
 
-def _find(observer: Observer, wanted: str) -> str:
-    """Return the id of a node, or of the GCS process beside one that is dead, in hex."""
-    known = observer.ask("nodes")  # The one here is the first.
-    at: dict[str, str] = {row["address"]: row["voter_id"] for row in observer.voters()}
-    at |= {_address(row): row["NodeID"] for row in known}
-    if wanted in at:
-        return at[wanted]
+def _find(client: Observer, target: str) -> str:
+    """Return the hex id of a node, or of the voter of a dead node."""
+    known = client.ask("nodes")  # The local node comes first.
+    by_address: dict[str, str] = {row["address"]: row["voter_id"] for row in client.voters()}
+    by_address |= {_address(row): row["NodeID"] for row in known}
+    if target in by_address:
+        return by_address[target]
     ids: list[str] = [row["NodeID"] for row in known]
-    found = ids[:1] if wanted == "self" else [n for n in ids if n.startswith(wanted.lower())]
-    if len(found) != 1:
+    matches = ids[:1] if target == "self" else [n for n in ids if n.startswith(target.lower())]
+    if len(matches) != 1:
         raise errors.OptionError(
-            f"{len(found)} nodes have an id that begins with {wanted!r}; there are"
-            f" {', '.join(ids)}, and at addresses {', '.join(at)}",
+            f"{len(matches)} nodes have an id that begins with {target!r}; there are"
+            f" {', '.join(ids)}, and at addresses {', '.join(by_address)}",
             option="node",
         )
-    return found[0]
+    return matches[0]
 
 
 def _address(row: dict[str, Any]) -> str:
@@ -111,7 +116,7 @@ def _print(rows: list[dict[str, Any]], *, as_json: bool) -> None:
     last = max(row["index"] for row in rows)
     for row in sorted(rows, key=lambda row: (row["role"] != "leader", row["address"])):
         behind = last - row["index"]
-        state = "has all" if not behind else f"{behind} entries behind"
+        state = "up to date" if not behind else f"{behind} entries behind"
         if row["silent_s"] > 1:
             state += f", silent for {row['silent_s']:.0f} s"
         typer.echo(f"{row['role']:8} {row['address']:24} {state}")
@@ -119,16 +124,16 @@ def _print(rows: list[dict[str, Any]], *, as_json: bool) -> None:
 
 
 def verdict(rows: list[dict[str, Any]]) -> str:
-    """Return in a sentence what the loss of nodes would cost."""
+    """Return a sentence about the number of failures that the GCS can tolerate."""
     voters = [row for row in rows if row["role"] != "learner"]
-    heard = [row for row in voters if row["silent_s"] <= 1]
-    spare = len(heard) - (len(voters) // 2 + 1)
+    responsive = [row for row in voters if row["silent_s"] <= 1]
+    spare = len(responsive) - (len(voters) // 2 + 1)
     if len(voters) == 1:
         missing = 3 - len(rows)
         more = f": start {missing} more with --voter" if missing > 0 else ""
         return f"the tables are lost with the leader's machine{more}"
     if spare < 0:
-        return "too few answer: nothing can be written until one is back"
+        return "no quorum: nothing can be written until a voter is back"
     if spare == 0:
-        return "one more loss stops all writes, until one is back"
+        return "one more loss stops all writes, until a voter is back"
     return f"any {spare} of {len(voters)} may be lost" if spare > 1 else "any one may be lost"

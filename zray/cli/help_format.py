@@ -1,9 +1,4 @@
-"""How `zray-node COMMAND --help` looks.
-
-What    Command has each example of an epilog on a line of its own, and says the type of what an
-        option takes, and none of a flag.
-Never   adds a word to what the commands say.
-"""
+"""The layout of `zray-node --help`: command groups, one example per line, and bare flags."""
 
 from __future__ import annotations
 
@@ -22,7 +17,7 @@ PANELS = {
 
 
 class Command(TyperCommand):
-    """A command of zray-node."""
+    """A command of zray-node, whose epilog is a list of examples."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -31,7 +26,6 @@ class Command(TyperCommand):
             self.epilog = "\n\n".join([title, *(f"- `{example}`" for example in examples)])
 
     def get_params(self, ctx: Any) -> list[Any]:
-        """Return the parameters, that of --help too."""
         return _without_flag_placeholders(super().get_params(ctx))
 
 
@@ -39,7 +33,6 @@ class Group(TyperGroup):
     """A command of zray-node that has subcommands."""
 
     def get_params(self, ctx: Any) -> list[Any]:
-        """Return the parameters, including --help."""
         return _without_flag_placeholders(super().get_params(ctx))
 
 

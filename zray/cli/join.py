@@ -1,9 +1,4 @@
-"""What a node among others needs from `zray-node`: keys, an address, and how the next one joins.
-
-What    `zray-node keygen`; the cluster's part of `zray-node start`: finds or makes the keys,
-        chooses the address to bind, and says with which command other nodes join.
-Never   prints a secret key, or lets a node listen to other machines without keys.
-"""
+"""`zray-node keygen`, and the cluster settings of `zray-node start`: keys, host and directory."""
 
 from __future__ import annotations
 
@@ -22,9 +17,9 @@ _ANSWER_S = 2.0
 
 
 def keygen(directory: str | None, *, as_json: bool) -> int:
-    """Make the keys of a new cluster; returns the exit code.
+    """Create the keys of a new cluster, and return the exit code.
 
-    Raises SecurityError where the folder holds keys already, or is open to others.
+    Raises SecurityError if the directory already holds keys or is accessible to others.
     """
     from zray.net.curve import ClusterKeys, Role
 
@@ -34,54 +29,48 @@ def keygen(directory: str | None, *, as_json: bool) -> int:
         print(json.dumps({"directory": keys.directory, "public_key": public}))
         return 0
     print(
-        f"The keys of a new cluster are in {keys.directory}; its nodes show {public}.\n\n"
-        "  It is the head's: whoever has it decides who is a member. Each further machine gets\n"
+        f"The keys of a new cluster are in {keys.directory}; its head presents {public}.\n\n"
+        "  This directory is for the head, and controls the membership. Each further machine gets\n"
         f"  keys of its own: zray-node keys issue NAME --out NAME{folder_option(keys.directory)}\n"
         f"  Then: zray-node start --head{_keys_option(keys.directory)}"
     )
     return 0
 
 
-def node_settings(found: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of a node among others, with keys that are there and a host to bind.
-
-    Args:
-        found: host, port, bulk_port, advertise, bulk_advertise, keys, voter, join, lease_s and
-            grace_s, those that are set.
+def node_settings(resolved: Mapping[str, Any]) -> dict[str, Any]:
+    """Complete a node's cluster settings with its keys and the host to bind.
 
     Raises:
-        SecurityError: keys are missing or unsafe, or a port would stand open to strangers.
-        NodeStartError: there is no way to the host of ``join``.
+        SecurityError: the keys are missing or unsafe, or a public port would have no keys.
+        NodeStartError: there is no route to the node to join.
     """
     from zray.net.addresses import check_binding
     from zray.net.curve import ClusterKeys
 
-    join = list(found.get("join", ()))
+    join = list(resolved.get("join", ()))
     keys = None
-    if found.get("keys") != NO_KEYS:
-        make = ClusterKeys.load if join else ClusterKeys.ensure
-        keys = make(found.get("keys"))
-    host = found.get("host") or _host_for(join)
+    if resolved.get("keys") != NO_KEYS:
+        load_keys = ClusterKeys.load if join else ClusterKeys.ensure
+        keys = load_keys(resolved.get("keys"))
+    host = resolved.get("host") or _host_for(join)
     check_binding(host, keys)
-    settings = {"host": host, "port": found.get("port", 0), "join": join, "head": not join}
+    settings = {"host": host, "port": resolved.get("port", 0), "join": join, "head": not join}
     if keys is not None:
         settings["keys"] = keys.directory
         known = seed_addresses.recall(keys.directory, join) if join else []
         settings["join"] = list(dict.fromkeys((*join, *known)))
     for name in ("bulk_port", "advertise", "bulk_advertise", "voter"):
-        if name in found:
-            settings[name] = found[name]
-    if leases := {name: found[name] for name in ("lease_s", "grace_s") if name in found}:
+        if name in resolved:
+            settings[name] = resolved[name]
+    if leases := {name: resolved[name] for name in ("lease_s", "grace_s") if name in resolved}:
         settings["leases"] = leases
     return settings
 
 
 def refuse_second_cluster(directory: str, settings: Mapping[str, Any]) -> None:
-    """Raise NodeStartError where a head would begin a cluster beside the one that its keys are of.
+    """Raise NodeStartError if a head would start a second cluster with a live cluster's keys.
 
-    Args:
-        directory: where it is to live; what is in there it goes on with.
-        settings: of node_settings().
+    A head whose directory already holds GCS tables resumes its cluster, and is allowed.
     """
     if not settings["head"] or "keys" not in settings:
         return
@@ -94,20 +83,20 @@ def refuse_second_cluster(directory: str, settings: Mapping[str, Any]) -> None:
     from zray.net.connectivity_check import troubles
     from zray.net.curve import ClusterKeys, Role
 
-    found = troubles(known, ClusterKeys.load(settings["keys"]), Role.NODE, _ANSWER_S)
-    living = [each.removeprefix("tcp://") for each in known if each not in found]
-    if living:
+    failures = troubles(known, ClusterKeys.load(settings["keys"]), Role.NODE, _ANSWER_S)
+    reachable = [each.removeprefix("tcp://") for each in known if each not in failures]
+    if reachable:
         raise errors.NodeStartError(
-            f"the cluster of these keys goes on at {', '.join(living)}, and {directory} has none of"
-            f" its tables: join it with `zray-node start --join {living[0]} --voter`. If nobody"
-            " leads it any more (`zray-node gcs` there says so), begin with the tables that are"
-            " left: `zray-node gcs recover`. For another cluster make keys of its own with"
-            " `zray-node keygen --dir DIR`"
+            f"the cluster of these keys is still running at {', '.join(reachable)}, and"
+            f" {directory} has none of its tables: join it with `zray-node start --join"
+            f" {reachable[0]} --voter`. If it has no leader any more (see `zray-node gcs`"
+            " there), start over from the remaining tables with `zray-node gcs recover`."
+            " For another cluster, create new keys with `zray-node keygen --dir DIR`"
         )
 
 
 def _host_for(join: list[str]) -> str:
-    """Return the address that a node binds where none is given: one the head can dial."""
+    """Return the default address to bind: one that the node to join can dial."""
     from zray.net.addresses import address_towards
 
     if not join:
@@ -116,42 +105,35 @@ def _host_for(join: list[str]) -> str:
         return address_towards(join[0])
     except OSError as error:
         raise errors.NodeStartError(
-            f"there is no way to {join[0].removeprefix('tcp://')} ({error.strerror}): check the"
-            " address, or say with --host how this node is reached"
+            f"there is no route to {join[0].removeprefix('tcp://')} ({error.strerror}):"
+            " check the address, or set --host to the address at which this node is"
+            " reached"
         ) from None
 
 
-def free_directory(wanted: str, joins: list[str]) -> str:
-    """Return the first of ``wanted``, ``wanted-2``, ``wanted-3`` and so on that is no other node's.
+def free_directory(base: str, joins: list[str]) -> str:
+    """Return the first of ``base``, ``base-2``, ``base-3`` and so on that no other node uses.
 
-    Args:
-        wanted: where the first node of this machine lives.
-        joins: "tcp://HOST:PORT" of who is joined. One that lived here and is dead will be started
-            again, in its own directory.
+    The directory of a dead local node in ``joins`` counts as used, because that node will restart.
     """
     from zray.net.addresses import is_here
 
     ports = {int(each.rpartition(":")[2]) for each in joins if is_here(each)}
-    number, where = 1, wanted
-    while node_directory.holder_pid(where) is not None or node_port.last(where) in ports:
+    number, candidate = 1, base
+    while node_directory.holder_pid(candidate) is not None or node_port.last(candidate) in ports:
         number += 1
-        where = f"{wanted}-{number}"
-    return where
+        candidate = f"{base}-{number}"
+    return candidate
 
 
 def join_command(address: str, keys: str | None) -> str:
-    """Return the command with which another node joins the one at ``address``.
-
-    Args:
-        address: "tcp://HOST:PORT".
-        keys: folder of the keys; None: the cluster has none.
-    """
+    """Return the command that joins the node at ``address``. ``keys`` is None without keys."""
     option = f" --keys {NO_KEYS}" if keys is None else _keys_option(keys)
     return f"zray-node start --join {address.removeprefix('tcp://')}{option}"
 
 
 def driver_address(address: str) -> str:
-    """Return what zray.init() takes on another machine, of a node at "tcp://HOST:PORT"."""
+    """Return the address for zray.init() of the node at "tcp://HOST:PORT"."""
     return f"zray://{address.removeprefix('tcp://')}"
 
 
@@ -164,15 +146,17 @@ def _keys_option(directory: str) -> str:
 
 
 def invitation(address: str, keys: str | None) -> str:
-    """Return what `zray-node start` says to who wants to add a node."""
+    """Return the instructions for adding a node, which `zray-node start` prints."""
     from zray.net.addresses import is_loopback
 
     command = join_command(address, keys)
     host = address.removeprefix("tcp://").rpartition(":")[0]
     if is_loopback(host):
-        who = "Further nodes on this machine join with (others: start it with --host first)"
+        heading = (
+            "Further nodes on this machine join with (for other machines, restart it with --host)"
+        )
     else:
         issue = "zray-node keys issue NAME --out NAME"
         option = "" if keys is None else folder_option(keys)
-        who = f"Further nodes join with (each with keys of its own: {issue}{option})"
-    return f"{who}\n\n  {command}"
+        heading = f"Further nodes join with (each with keys of its own: {issue}{option})"
+    return f"{heading}\n\n  {command}"

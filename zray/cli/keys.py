@@ -1,9 +1,7 @@
-"""`zray-node keys`: who may join the cluster, and how keys change while it runs.
+"""`zray-node keys`, which lists, issues, rotates and revokes the keys of a running cluster.
 
-What    Lists the keys, makes those of further members, and changes or takes away those that are
-        there, in the folder of a node that has the cluster's tables. That node brings the change
-        to the others, which see it within a second.
-Never   prints a secret key; imports zmq before a command needs it.
+Changes are made in the key directory of a node that replicates the GCS tables. That node publishes
+them, and all other nodes apply them within a second. No command prints a secret key.
 """
 
 from __future__ import annotations
@@ -21,18 +19,25 @@ from zray import errors
 app = typer.Typer(
     name="keys",
     no_args_is_help=True,
-    help="Show, make, change and take away the keys of a cluster, while it runs.",
+    help="List, issue, rotate and revoke the keys of a cluster, without stopping it.",
 )
 
 Folder = Annotated[
     str | None,
-    typer.Option("--dir", metavar="DIR", help="The folder of keys. Default: ~/.zray/cluster."),
+    typer.Option("--dir", metavar="DIR", help="The key directory. Default: ~/.zray/cluster."),
 ]
-RoleName = Annotated[str, typer.Option("--role", help="node, client, gateway or caller.")]
+RoleName = Annotated[
+    str, typer.Option("--role", help="The key's role: node, client, gateway or caller.")
+]
 Out = Annotated[
-    str, typer.Option("--out", metavar="DIR", help="A new folder, to be copied to that machine.")
+    str,
+    typer.Option(
+        "--out",
+        metavar="DIR",
+        help="A new directory for the keys, to be copied to the other machine.",
+    ),
 ]
-Json = Annotated[bool, typer.Option("--json", help="Print JSON and nothing else.")]
+Json = Annotated[bool, typer.Option("--json", help="Print only JSON.")]
 
 
 def _load(directory: str | None) -> Any:
@@ -48,7 +53,7 @@ def _role(name: str) -> Any:
         return Role(name)
     except ValueError:
         raise errors.OptionError(
-            f"{name!r} is no role: node, client, gateway or caller", option="role"
+            f"{name!r} is not a role: use node, client, gateway or caller", option="role"
         ) from None
 
 
@@ -58,7 +63,7 @@ def _say(report: dict[str, Any], text: str, *, as_json: bool) -> None:
 
 @app.command("list")
 def list_keys(directory: Folder = None, as_json: Json = False) -> None:
-    """Show all keys: whose, what for, since when, and whether they count. Works on any node."""
+    """List all keys with their member, role, state and age. This works on any node."""
     keys = _load(directory)
     own = {pair.public for role in keys.roles for pair in keys.pairs(role)}
     rows = [
@@ -78,10 +83,10 @@ def list_keys(directory: Folder = None, as_json: Json = False) -> None:
         return
     typer.echo(f"{'MEMBER':20} {'ROLE':8} {'STATE':8} {'SINCE':21} KEY (* its secret is here)")
     for row in rows:
-        mark = "*" if row["secret_is_here"] else ""
+        marker = "*" if row["secret_is_here"] else ""
         typer.echo(
             f"{row['member']:20} {row['role']:8} {row['state']:8} {row['since']:21}"
-            f" {row['key']}{mark}"
+            f" {row['key']}{marker}"
         )
 
 
@@ -94,45 +99,45 @@ def list_keys(directory: Folder = None, as_json: Json = False) -> None:
 """
 )
 def issue(
-    member: Annotated[str, typer.Argument(help="What to call it: each machine its own name.")],
+    member: Annotated[str, typer.Argument(help="The member's name. Give each machine its own.")],
     out: Annotated[
         str | None,
         typer.Option(
             metavar="DIR",
-            help="A new folder, to be copied to that machine. Default: one of its name, here.",
+            help=("A new directory for the keys, to be copied to that machine. Default: ./MEMBER."),
         ),
     ] = None,
     role: RoleName = "node",
     directory: Folder = None,
     as_json: Json = False,
 ) -> None:
-    """Make the keys of a further member, or another key for one that is there.
+    """Create the keys of a new member, or another key for an existing one.
 
-    On a machine that has the cluster's tables, as the head does. Who has a key of its own can be
-    shut out alone.
+    Run it on a machine that replicates the GCS tables, such as the head. A member with its own key
+    can be revoked without affecting the others.
     """
     out = out or member
     if _role(role) == "caller":
         path = _load(directory).issue_caller(member, out)
         _say(
             {"member": member, "role": role, "file": path},
-            f"The keys of caller {member} are in {path}, as variables for its program: bring it to"
-            " its machine, and remove it here.",
+            f"The keys of caller {member} are in {path}, as variables for its program: copy"
+            " the file to its machine, and remove it here.",
             as_json=as_json,
         )
         return
-    made = _load(directory).issue(member, _role(role), out)
-    public = made.pair(_role(role)).public.decode()
-    report = {"member": member, "role": role, "directory": made.directory, "public_key": public}
+    issued = _load(directory).issue(member, _role(role), out)
+    public = issued.pair(_role(role)).public.decode()
+    report = {"member": member, "role": role, "directory": issued.directory, "public_key": public}
     copied = shlex.quote(os.path.join(out, "keys.json"))
     _say(
         report,
-        f"The keys of {role} {member} are in {made.directory}. Bring them to its machine, and"
+        f"The keys of {role} {member} are in {issued.directory}. Copy them to its machine, and"
         " remove them here:\n\n"
         "  ssh MACHINE mkdir -p -m 700 .zray/cluster\n"
         f"  scp -p {copied} MACHINE:.zray/cluster/\n\n"
-        "What runs there already takes a new key within a second; then: zray-node keys retire"
-        f" {member}",
+        "A node that already runs there loads a new key within a second; then: zray-node keys"
+        f" retire {member}",
         as_json=as_json,
     )
 
@@ -141,37 +146,37 @@ def issue(
 def export(
     out: Out, role: RoleName = "client", directory: Folder = None, as_json: Json = False
 ) -> None:
-    """Write out this folder's own key of a role, for many to share: all are one member."""
+    """Copy this directory's key for a role, so that several machines share it as one member."""
     keys = _load(directory)
-    made = keys.export(out, _role(role))
-    report = {"member": keys.member(_role(role)), "role": role, "directory": made.directory}
+    exported = keys.export(out, _role(role))
+    report = {"member": keys.member(_role(role)), "role": role, "directory": exported.directory}
     _say(
         report,
-        f"The {role} keys of {keys.member(_role(role))} are in {made.directory}.",
+        f"The {role} keys of {keys.member(_role(role))} are in {exported.directory}.",
         as_json=as_json,
     )
 
 
 @app.command()
 def add(role: RoleName = "node", directory: Folder = None, as_json: Json = False) -> None:
-    """Rotation of this machine's key, 1 of 3: make a further one, and let all nodes know it."""
+    """Key rotation, step 1 of 3: create another key for this machine, and publish it."""
     public = _load(directory).add(_role(role)).public.decode()
     _say(
         {"role": role, "public_key": public},
-        f"{public} counts, and is not used yet. Every node that runs knows it within a second; when"
-        f" all do: zray-node keys activate --role {role}",
+        f"{public} is valid, but not in use yet. Every running node learns it within a"
+        f" second; when all have: zray-node keys activate --role {role}",
         as_json=as_json,
     )
 
 
 @app.command()
 def activate(role: RoleName = "node", directory: Folder = None, as_json: Json = False) -> None:
-    """Rotation of this machine's key, 2 of 3: show the newest one from now on."""
+    """Key rotation, step 2 of 3: start using this machine's newest key."""
     keys = _load(directory)
     public = keys.activate(_role(role)).public.decode()
     _say(
         {"role": role, "public_key": public},
-        f"{public} is what this node shows to who connects from now on; connections that are open"
+        f"This node presents {public} to new connections from now on; open connections"
         f" stay. Then: zray-node keys retire {keys.member(_role(role))}",
         as_json=as_json,
     )
@@ -179,14 +184,18 @@ def activate(role: RoleName = "node", directory: Folder = None, as_json: Json = 
 
 @app.command()
 def retire(
-    member: Annotated[str, typer.Argument(help="Whose older keys.")],
+    member: Annotated[str, typer.Argument(help="The member whose older keys are retired.")],
     directory: Folder = None,
     as_json: Json = False,
 ) -> None:
-    """Rotation, 3 of 3: let no key of a member but its newest open a connection any more."""
-    gone = [key.decode() for key in _load(directory).retire(member)]
-    said = "\n".join(f"{key} opens no connection any more" for key in gone)
-    _say({"member": member, "retired": gone}, said or f"{member} has one key only", as_json=as_json)
+    """Key rotation, step 3 of 3: reject new connections that use a member's older keys."""
+    retired = [key.decode() for key in _load(directory).retire(member)]
+    text = "\n".join(f"{key} is retired" for key in retired)
+    _say(
+        {"member": member, "retired": retired},
+        text or f"{member} has one key only",
+        as_json=as_json,
+    )
 
 
 @app.command(
@@ -197,20 +206,20 @@ def retire(
 """
 )
 def revoke(
-    who: Annotated[str, typer.Argument(help="A member, or one key of it.")],
+    who: Annotated[str, typer.Argument(help="A member's name, or a single public key.")],
     directory: Folder = None,
     as_json: Json = False,
 ) -> None:
-    """Shut a member or a key out for good: its connections are cut within a second."""
+    """Permanently revoke a member or a key. Its connections close within a second."""
     keys = _load(directory)
     is_member = keys.roster.role_of_member(who) is not None
-    gone = [key.decode() for key in keys.revoke(who if is_member else who.encode())]
-    said = "\n".join(f"{key} counts for nothing any more" for key in gone)
-    _say({"revoked": gone}, said, as_json=as_json)
+    revoked = [key.decode() for key in keys.revoke(who if is_member else who.encode())]
+    text = "\n".join(f"{key} is revoked" for key in revoked)
+    _say({"revoked": revoked}, text, as_json=as_json)
 
 
 def folder_option(directory: str) -> str:
-    """Return the --dir of these commands, "" where it is the default."""
+    """Return the --dir option for a key directory, or "" for the default one."""
     from zray.net.curve import default_directory
 
     if os.path.abspath(directory) == os.path.abspath(default_directory()):

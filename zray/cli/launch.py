@@ -1,8 +1,4 @@
-"""What `zray-node launch` does.
-
-What    Writes the launcher of a cluster into the current folder, where people change it.
-Never   starts anything, or writes over a file.
-"""
+"""`zray-node launch`, which copies a deployment template into the current directory."""
 
 from __future__ import annotations
 
@@ -21,19 +17,21 @@ LAUNCHERS = {
         "cp zray-*.service /etc/systemd/system/",
     ),
 }
-"""By kind: the files, and what is typed next."""
+"""The files of each template, and the command to run next."""
 _FOLDER = Path(__file__).parents[1] / "launchers"
 
 
 def launch(kind: str) -> int:
-    """Write the files of a launcher here, and say what comes next; returns the exit code."""
+    """Copy a template without overwriting any file, and return the exit code."""
     if kind not in LAUNCHERS:
         raise errors.OptionError(f"{kind}: there are {', '.join(LAUNCHERS)}", option="kind")
-    files, following = LAUNCHERS[kind]
+    files, next_command = LAUNCHERS[kind]
     names = [os.path.basename(file) for file in files]
-    if there := [name for name in names if os.path.lexists(name)]:
-        raise errors.OptionError(f"{', '.join(there)} is here already: move it away", option="kind")
+    if existing := [name for name in names if os.path.lexists(name)]:
+        raise errors.OptionError(
+            f"{', '.join(existing)} is here already: move it away", option="kind"
+        )
     for file, name in zip(files, names, strict=True):
         shutil.copy(_FOLDER / file, name)
-    print(f"wrote {', '.join(names)}. Read what stands at its head, then: {following}")
+    print(f"wrote {', '.join(names)}. Read the comments at the top, then run: {next_command}")
     return 0

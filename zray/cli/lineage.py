@@ -1,8 +1,4 @@
-"""What `zray-node lineage` does.
-
-What    Asks the nodes how an object came to be, and prints it as a tree or JSON, or draws it.
-Never   knows more than the nodes have said; changes anything.
-"""
+"""`zray-node lineage`, which queries an object's lineage and prints it as a tree, JSON or SVG."""
 
 from __future__ import annotations
 
@@ -24,116 +20,116 @@ Ask = Callable[..., Any]
 _ACTORS_MAX = 10_000
 _ROUNDS_MAX = 8
 _ROWS_MAX = 1_000_000
-"""Of the ledgers of one home: what lies behind them is said to be missing."""
+"""The limit on the rows read from one owner node's lineage logs. The rest is reported as missing.
+"""
 
 
-def lineage(directory: str, identity: str, *, picture: str | None, as_json: bool) -> int:
-    """Print how an object came to be; returns the exit code.
+def lineage(directory: str, ref: str, *, picture: str | None, as_json: bool) -> int:
+    """Print an object's lineage, and return the exit code.
 
     Args:
-        directory: of the node that is asked.
-        identity: of the object, or the beginning of its id.
-        picture: a file for an SVG; None: none is made.
-        as_json: print JSON instead of a tree.
+        directory: the directory of the node to query.
+        ref: the object's id, or a prefix of it.
+        svg_path: the file for an SVG drawing, or None.
 
-    Raises:
-        UserError: nothing is known of it.
+    Raises UserError if the object is unknown.
     """
-    with Observer(directory) as observer:
-        found = lineage_of(observer.ask, identity)
+    with Observer(directory) as client:
+        graph = lineage_of(client.ask, ref)
     if picture is not None:
         with open(picture, "w", encoding="utf-8") as file:
-            file.write(svg(found))
+            file.write(svg(graph))
     if as_json:
-        print(json.dumps(_plain(found)))
+        print(json.dumps(_plain(graph)))
     elif picture is None:
-        print(tree(found))
+        print(tree(graph))
     else:
-        print(f"{len(found.steps)} steps are drawn in {picture}", file=sys.stderr)
+        print(f"{len(graph.steps)} steps are drawn in {picture}", file=sys.stderr)
     return 0
 
 
-def lineage_of(ask: Ask, text: str) -> Lineage:
-    """Return how an object came to be.
+def lineage_of(query: Ask, text: str) -> Lineage:
+    """Return an object's lineage.
 
     Args:
-        ask: puts a question of INSPECT to a node.
-        text: its id in hex, whole, its beginning, or PROCESS:NUMBER.
+        query: runs an INSPECT query on a node.
+        text: the object's id in hex, a prefix of it, or PROCESS:NUMBER.
 
-    Raises:
-        UserError: no one object is meant, or nothing is known of it.
+    Raises UserError if the text does not identify one object, or its lineage is unknown.
     """
-    root = ask("identify", id=text)
+    root = query("identify", id=text)
     if len(root) == PROCESS_ID_BYTES:
         raise errors.UserError(f"{text} is a process or a node: give the id of a ref (ref.hex())")
-    found = _read(ask, root)
-    if found.steps[found.root].kind:
-        return found
-    said_of_it = ask("why", id=root.hex())["steps"][0]
-    found = _read(ask, root)  # Its node may have heard of its task only since it was asked first.
-    step = found.steps[found.root]
-    if not step.kind and said_of_it["state"] == "READY":
+    graph = _read(query, root)
+    if graph.steps[graph.root].kind:
+        return graph
+    explanation = query("why", id=root.hex())["steps"][0]
+    # The task's record may have reached its node only after the first read.
+    graph = _read(query, root)
+    step = graph.steps[graph.root]
+    if not step.kind and explanation["state"] == "READY":
         step.kind = "put"
     if step.kind:
-        return found
-    home = node_of(owner_of(root)).hex()
+        return graph
+    owner_node = node_of(owner_of(root)).hex()
     raise errors.UserError(
-        f"nobody knows what has made {root.hex()}: {said_of_it['text']}. Lineage goes with the"
-        f" program it is of; that of a dead node is had from others while they keep a copy (its"
-        f" node is {home})"
+        f"the lineage of {root.hex()} is unknown: {explanation['text']}. Lineage is dropped"
+        " when its program ends; that of a dead node is available only while other nodes"
+        f" hold a replica (its node is {owner_node})"
     )
 
 
-def _read(ask: Ask, root: bytes) -> Lineage:
-    """Ask all nodes that know something of how it came to be."""
-    found = Lineage(root)
-    found.lived(ask("state", of="actors", limit=_ACTORS_MAX, detail=True)["rows"])
+def _read(query: Ask, root: bytes) -> Lineage:
+    """Build the lineage graph by querying all nodes involved."""
+    graph = Lineage(root)
+    graph.lived(query("state", of="actors", limit=_ACTORS_MAX, detail=True)["rows"])
     for _round in range(_ROUNDS_MAX):
-        while (home := found.home_wanted()) is not None:
-            found.homes[home] = _notes_of(ask, home, found.missing)
-        wanted = found.runs_wanted()
-        if not wanted:
+        while (owner_node := graph.home_wanted()) is not None:
+            graph.homes[owner_node] = _notes_of(query, owner_node, graph.missing)
+        task_ids = graph.runs_wanted()
+        if not task_ids:
             break
-        answer = ask("lineage", part="runs", nodes=[], about={"ids": wanted})
-        found.missing.update(answer["missing"])
-        for rows in answer["rows"].values():
-            found.ran(rows)
-    return found
+        reply = query("lineage", part="runs", nodes=[], about={"ids": task_ids})
+        graph.missing.update(reply["missing"])
+        for rows in reply["rows"].values():
+            graph.ran(rows)
+    return graph
 
 
-def _notes_of(ask: Ask, home: bytes, missing: dict[str, str]) -> Notes:
-    """Read the ledgers of a home: its own, or of a dead node the copies that others keep."""
-    notes = Notes()
-    answer = ask("lineage", part="ledgers", nodes=[home], about={"home": home})
-    missing.update(answer["missing"])
-    if not answer["rows"]:
-        answer = ask("lineage", part="ledgers", nodes=[], about={"home": home})
-    kept: dict[tuple[int, str], tuple[int, int, bytes]] = {}
-    for keeper, rows in answer["rows"].items():
+def _notes_of(query: Ask, owner_node: bytes, missing: dict[str, str]) -> Notes:
+    """Read an owner node's lineage logs, or their replicas if the node is dead."""
+    records = Notes()
+    reply = query("lineage", part="ledgers", nodes=[owner_node], about={"home": owner_node})
+    missing.update(reply["missing"])
+    if not reply["rows"]:
+        reply = query("lineage", part="ledgers", nodes=[], about={"home": owner_node})
+    longest: dict[tuple[int, str], tuple[int, int, bytes]] = {}
+    for holder, rows in reply["rows"].items():
         for incarnation, job, first, end in rows:
-            copy = (end, first, bytes.fromhex(keeper))
-            kept[incarnation, job] = max(copy, kept.get((incarnation, job), copy))
+            candidate = (end, first, bytes.fromhex(holder))
+            longest[incarnation, job] = max(candidate, longest.get((incarnation, job), candidate))
     rows_left = _ROWS_MAX
-    for (incarnation, job), (_end, position, keeper) in kept.items():
-        about = {"home": home, "incarnation": incarnation, "job": job}
+    for (incarnation, job), (_end, position, holder) in longest.items():
+        about = {"home": owner_node, "incarnation": incarnation, "job": job}
         while position >= 0 and rows_left > 0:
-            part = ask(
-                "lineage", part="ledger", nodes=[keeper], about={**about, "position": position}
+            part = query(
+                "lineage", part="ledger", nodes=[holder], about={**about, "position": position}
             )
             missing.update(part["missing"])
             ((position, *rows),) = part["rows"].values() or ([-1],)
-            notes.read(rows)
+            records.read(rows)
             rows_left -= len(rows)
     if rows_left <= 0:
-        missing[home.hex()] = f"its ledgers are longer than the {_ROWS_MAX} rows that are read"
-    notes.settle()
-    return notes
+        missing[owner_node.hex()] = (
+            f"its lineage logs are longer than the {_ROWS_MAX} rows that are read"
+        )
+    records.settle()
+    return records
 
 
-def _plain(found: Lineage) -> dict[str, Any]:
-    """Return it as plain types."""
+def _plain(graph: Lineage) -> dict[str, Any]:
     return {
-        "root": found.root.hex(),
+        "root": graph.root.hex(),
         "steps": [
             {
                 "id": step.identity.hex(),
@@ -150,8 +146,8 @@ def _plain(found: Lineage) -> dict[str, Any]:
                     for name in ("worker", "started_at", "duration_s", "failed", "together")
                 },
             }
-            for step in found.steps.values()
+            for step in graph.steps.values()
         ],
-        "left_out": found.left_out,
-        "missing": notes(found),
+        "left_out": graph.left_out,
+        "missing": notes(graph),
     }

@@ -1,9 +1,8 @@
-"""How an object came to be: the tasks, calls and actors behind it, and what ties them together.
+"""Builds the graph of the tasks, calls and actors that produced an object.
 
-What    Notes has what ledgers say of a home's clients, Lineage goes from an object to what it was
-        made of. It says which homes it has to know, and which runs it asks about; the shell
-        (lineage.py) asks the nodes.
-Never   asks anybody, or grows beyond STEPS_MAX: what is left out is counted.
+This is a pure state machine. LineageGraph walks backwards from the object, and says which owner
+nodes' logs and which runs it needs; lineage.py queries the nodes. The graph has at most STEPS_MAX
+steps, and counts those that it leaves out.
 """
 
 from __future__ import annotations
@@ -22,45 +21,45 @@ from zray.protocol.packing import unpackb
 
 STEPS_MAX = 200
 TAKES_MAX = 20
-"""Refs of one call that are followed."""
+"""The number of argument refs that are followed for each step."""
 
 TAKES, AFTER, BY = "takes", "after", "submitted by"
-"""What ties a step to another one: an argument, the call before it, the run that submitted it."""
+"""The kinds of link: an argument, the actor's previous call, and the submitting task."""
 
 
 @define
 class Step:
-    """A task, a call, an actor, or an object that none of these has made."""
+    """A vertex of the graph: a task, a call, an actor, or an object from put()."""
 
     identity: bytes
     links: list[tuple[str, bytes]]
     kind: str = ""
-    """task, call, actor or put; empty where nobody knows."""
+    """"task", "call", "actor" or "put"; empty if unknown."""
     name: str = ""
     takes_more: int = 0
-    """Refs that are not among the links."""
+    """The number of argument refs that were not followed."""
     earlier: int = 0
-    """Calls of the same actor before those that are shown."""
+    """The number of the actor's earlier calls that are not shown."""
     run: dict[str, Any] | None = None
-    """Where and when it ran."""
+    """The worker and the times of its run."""
 
 
 class Notes:
-    """What the ledgers of one home say of what its clients have submitted."""
+    """The submissions of one owner node's clients, as recorded in its lineage logs."""
 
     def __init__(self) -> None:
         self.names: dict[tuple[bytes, int], str] = {}
         self.batches: dict[bytes, list[tuple[int, int, int, dict[int, list[bytes]]]]] = {}
-        """By client: (first, count, class, refs by item) of each batch."""
+        """(first task number, count, task class, refs by item) of each batch, by client."""
         self.called: dict[tuple[bytes, int], tuple[Any, Any]] = {}
-        """By client and number: what was called, and its refs."""
+        """The callee and the argument refs, by client and task number."""
         self.parents: dict[tuple[bytes, int], bytes] = {}
-        """By client and number, of a map the negative of its batch: the run that submitted it."""
+        """The parent task, by client and task number. A map uses its negated first number."""
         self.dropped = 0
-        """Notes that were never kept, or can't be read."""
+        """The number of records that were dropped or are unreadable."""
 
     def read(self, rows: Iterable[Any]) -> None:
-        """Take in rows as brokers/state_api/lineage_rows.py gives them."""
+        """Add rows in the format of brokers/state_api/lineage_rows.py."""
         for kind, client, *rest in rows:
             if kind == "class":
                 task_class, name = rest
@@ -76,24 +75,23 @@ class Notes:
                 self._read_origins(client, packed)
 
     def _read_origins(self, client: bytes, packed: bytes) -> None:
-        """Take in notes as the client has packed them (zray/client/lineage_reporter.py)."""
+        """Add the records that a client has packed (zray/client/lineage_reporter.py)."""
         try:
             for first, *rest in unpackb(packed, strict_map_key=False):
                 if isinstance(first, bytes):
                     self.parents.update(((client, number), first) for number in rest[0])
                 else:
-                    what, refs = rest
-                    self.called[client, first] = what, refs
-        except Exception:  # msgpack raises a dozen types for malformed input
+                    callee, refs = rest
+                    self.called[client, first] = callee, refs
+        except Exception:  # msgpack raises many types for malformed input.
             self.dropped += 1
 
     def settle(self) -> None:
-        """All is read: tasks that were submitted again are there twice."""
+        """Sort the batches after the last read. Resubmitted tasks appear twice and out of order."""
         for batches in self.batches.values():
             batches.sort(key=lambda batch: batch[:2])
 
     def batch_of(self, client: bytes, number: int) -> Any:
-        """Return the batch that a task is in, or None."""
         batches = self.batches.get(client, [])
         at = bisect_right(batches, number, key=lambda batch: batch[0])
         if not at:
@@ -103,140 +101,135 @@ class Notes:
 
 
 class Lineage:
-    """The steps behind one object.
-
-    Args:
-        root: its id.
-    """
+    """The lineage graph of the object ``root``."""
 
     def __init__(self, root: bytes) -> None:
         self.root = task_of(root)
         self.steps: dict[bytes, Step] = {}
         self.left_out = 0
         self.missing: dict[str, str] = {}
-        """Who has said nothing, and why."""
+        """The nodes that did not reply, with the reasons."""
         self.homes: dict[bytes, Notes] = {}
         self._lived: dict[tuple[str, str], set[bytes]] = {}
-        """Actors by their worker and class."""
+        """The actors' ids, by worker and class name."""
         self._ahead: deque[Step] = deque()
         self._asked: set[bytes] = set()
         self._add(self.root)
 
     @property
     def dropped(self) -> int:
-        """How many notes are missing at the homes that were read."""
-        return sum(notes.dropped for notes in self.homes.values())
+        """The number of records that are missing from the logs that were read."""
+        return sum(records.dropped for records in self.homes.values())
 
-    # -- what the shell does -----------------------------------------------------------------------
+    # -- the interface for lineage.py ------------------------------------------------------------
 
     def home_wanted(self) -> bytes | None:
-        """Go on; return a home whose ledgers have to be read first, None: all is explained."""
+        """Expand the graph. Return the owner node whose logs are needed next, or None if done."""
         while self._ahead:
-            home = node_of(self._ahead[0].identity)
-            if home not in self.homes:
-                return home
-            self._explain(self._ahead.popleft(), self.homes[home])
+            owner_node = node_of(self._ahead[0].identity)
+            if owner_node not in self.homes:
+                return owner_node
+            self._explain(self._ahead.popleft(), self.homes[owner_node])
         return None
 
     def runs_wanted(self) -> list[bytes]:
-        """Return tasks and calls of which it is not known yet where they ran."""
-        wanted = [each for each in self.steps if each not in self._asked]
-        self._asked.update(wanted)
-        return wanted
+        """Return the tasks and calls whose runs have not been queried yet."""
+        pending = [each for each in self.steps if each not in self._asked]
+        self._asked.update(pending)
+        return pending
 
     def lived(self, rows: Iterable[dict[str, Any]]) -> None:
-        """Take in where actors live, or have lived last: rows of the state API."""
+        """Record the current or last worker of each actor, from rows of the state API."""
         for row in rows:
-            place = row["worker_id"], row["class_name"]
-            self._lived.setdefault(place, set()).add(bytes.fromhex(row["actor_id"]))
+            key = row["worker_id"], row["class_name"]
+            self._lived.setdefault(key, set()).add(bytes.fromhex(row["actor_id"]))
 
     def ran(self, rows: Iterable[dict[str, Any]]) -> None:
-        """Take in what the nodes say of runs."""
         for row in rows:
             step = self.steps.get(row["id"])
             if step is None:
                 continue
             step.run = row
             if step.kind == "actor":
-                continue  # Its __init__ ran: a call that has none before it.
+                continue  # This run is __init__, which has no earlier call.
             step.kind, step.name = row["kind"], row["name"]
             if row["kind"] == "call" and not any(label == AFTER for label, _to in step.links):
                 self._add_calls_before(step, row)
 
-    # -- what was made of what ---------------------------------------------------------------------
+    # -- expanding the graph ---------------------------------------------------------------------
 
-    def _add(self, identity: bytes) -> Step | None:
-        """Return the step of an id, None where there are too many."""
-        step = self.steps.get(identity)
+    def _add(self, step_id: bytes) -> Step | None:
+        """Return the step for an id, adding it if needed, or None if the graph is full."""
+        step = self.steps.get(step_id)
         if step is None:
             if len(self.steps) >= STEPS_MAX:
                 self.left_out += 1
                 return None
-            step = self.steps[identity] = Step(identity, links=[])
+            step = self.steps[step_id] = Step(step_id, links=[])
             self._ahead.append(step)
         return step
 
-    def _link(self, step: Step, label: str, identity: bytes) -> None:
-        other = self._add(task_of(identity))
+    def _link(self, step: Step, label: str, step_id: bytes) -> None:
+        other = self._add(task_of(step_id))
         if other is not None and other is not step and (label, other.identity) not in step.links:
             step.links.append((label, other.identity))
 
-    def _explain(self, step: Step, notes: Notes) -> None:
+    def _explain(self, step: Step, records: Notes) -> None:
         client, number = owner_of(step.identity), number_of(step.identity)
-        batch = notes.batch_of(client, number)
+        batch = records.batch_of(client, number)
         refs: list[bytes] = []
-        if (client, number) in notes.called:
-            what, keys = notes.called[client, number]
-            step.kind, step.name = _kind_of(what, notes, client)
+        if (client, number) in records.called:
+            callee, keys = records.called[client, number]
+            step.kind, step.name = _kind_of(callee, records, client)
             refs = list(_ids(client, keys))
         elif batch is not None:
-            first, _count, task_class, taken = batch
-            step.kind, step.name = "task", notes.names.get((client, task_class), "")
-            refs = [*taken.get(number - first, ()), *taken.get(UNKNOWN_ITEM, ())]
+            first, _count, task_class, refs_by_item = batch
+            step.kind, step.name = "task", records.names.get((client, task_class), "")
+            refs = [*refs_by_item.get(number - first, ()), *refs_by_item.get(UNKNOWN_ITEM, ())]
         step.takes_more = max(0, len(refs) - TAKES_MAX)
         for each in refs[:TAKES_MAX]:
             self._link(step, TAKES, each)
-        parent = notes.parents.get((client, number))
+        parent = records.parents.get((client, number))
         if parent is None and batch is not None:
-            parent = notes.parents.get((client, -batch[0]))
+            parent = records.parents.get((client, -batch[0]))
         if parent is not None:
             self._link(step, BY, parent)
 
     def _add_calls_before(self, step: Step, row: dict[str, Any]) -> None:
-        """Show a few of the calls that have made the state which a call found, and its actor."""
+        """Link a call to a few of the calls that preceded it, and to its actor."""
         actors = self._lived.get((row["worker"], row["name"].partition(".")[0]), set())
         if len(actors) != 1:
-            return  # Of several in one process nobody knows whose call it was.
-        for identity, name in row["before"]:
-            self._link(step, AFTER, identity)
-            before = self.steps.get(task_of(identity))
+            return  # If several actors share the worker, the call's actor is unknown.
+        for step_id, name in row["before"]:
+            self._link(step, AFTER, step_id)
+            before = self.steps.get(task_of(step_id))
             if before is None:
                 break
             before.kind, before.name = "call", name
             step = before
             if any(label == AFTER for label, _to in step.links):
-                return  # The way from there on is shown.
+                return  # The rest of the chain is already in the graph.
         step.earlier = row["earlier"]
         self._link(step, AFTER, *actors)
 
 
-def _kind_of(what: Any, notes: Notes, client: bytes) -> tuple[str, str]:
-    if isinstance(what, int):
-        return "task", notes.names.get((client, what), "")
-    if isinstance(what, str):
-        return "actor", what
-    _actor, method = what
+def _kind_of(callee: Any, records: Notes, client: bytes) -> tuple[str, str]:
+    if isinstance(callee, int):
+        return "task", records.names.get((client, callee), "")
+    if isinstance(callee, str):
+        return "actor", callee
+    _actor, method = callee
     return "call", name_of(method)
 
 
 def _ids(client: bytes, refs: Any) -> Iterator[bytes]:
-    """Yield the ids of refs: keys of a client's own and of others, or the arguments themselves."""
+    """Yield the object ids in a list of ref keys, or in packed arguments."""
     if isinstance(refs, bytes):
         try:
             for _item, ids in references_in_batch(refs, is_map=False):
                 yield from ids
         except RemoteProtocolError:
-            return  # What it took can't be read: the task has failed on it as well.
+            return  # The arguments are unreadable, so the task has failed too.
     else:
         for key in refs:
             yield object_id(client, key) if isinstance(key, int) else key

@@ -1,8 +1,6 @@
-"""The lineage of an object as a picture (SVG), the object at its bottom.
+"""Draws a lineage graph as SVG, with the object at the bottom.
 
-What    A box for each step, in rows by how many steps it is from the object; lines for what ties
-        them together. Whoever points at a box reads all that the text says of it.
-Never   needs a library, or a browser of this year.
+Each step is a box, in a row for its distance from the object, with its details in a tooltip.
 """
 
 from __future__ import annotations
@@ -21,9 +19,8 @@ _FONT = 'font-family="sans-serif" font-size="12"'
 
 
 def svg(lineage: Lineage) -> str:
-    """Return the picture."""
     rows = _rows(lineage)
-    places = {
+    positions = {
         step.identity: (
             _MARGIN + column * (_WIDTH + _GAP_X),
             _MARGIN + 30 + row * (_HEIGHT + _GAP_Y),
@@ -31,26 +28,30 @@ def svg(lineage: Lineage) -> str:
         for row, steps in enumerate(rows)
         for column, step in enumerate(steps)
     }
-    below = notes(lineage)
+    footnotes = notes(lineage)
     width = max(600, 2 * _MARGIN + max(map(len, rows)) * (_WIDTH + _GAP_X))
-    height = 2 * _MARGIN + 30 + len(rows) * (_HEIGHT + _GAP_Y) + 16 * len(below)
+    height = 2 * _MARGIN + 30 + len(rows) * (_HEIGHT + _GAP_Y) + 16 * len(footnotes)
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}">',
         '<rect width="100%" height="100%" fill="white"/>',
         *_legend(),
-        *(line for step in lineage.steps.values() for line in _ties(step, places)),
-        *(line for step in lineage.steps.values() for line in _box(step, *places[step.identity])),
+        *(line for step in lineage.steps.values() for line in _ties(step, positions)),
+        *(
+            line
+            for step in lineage.steps.values()
+            for line in _box(step, *positions[step.identity])
+        ),
     ]
-    for position, text in enumerate(below, 1):
-        at = height - _MARGIN - 16 * (len(below) - position)
-        lines.append(f'<text x="{_MARGIN}" y="{at}" {_FONT}>{escape(text)}</text>')
+    for position, text in enumerate(footnotes, 1):
+        y = height - _MARGIN - 16 * (len(footnotes) - position)
+        lines.append(f'<text x="{_MARGIN}" y="{y}" {_FONT}>{escape(text)}</text>')
     return "\n".join([*lines, "</svg>", ""])
 
 
 def _rows(lineage: Lineage) -> list[list[Step]]:
-    """Return the steps by their distance from the object, the farthest first."""
+    """Return the steps grouped by their distance from the object, the farthest first."""
     distance = dict.fromkeys(lineage.steps, 0)
-    for _round in lineage.steps:  # A step stands above all that came of it.
+    for _round in lineage.steps:  # Use longest paths, so that a step is above all its consumers.
         moved = False
         for step in lineage.steps.values():
             for _label, other in step.links:
@@ -60,8 +61,8 @@ def _rows(lineage: Lineage) -> list[list[Step]]:
         if not moved:
             break
     rows: dict[int, list[Step]] = {}
-    for identity, step in lineage.steps.items():
-        rows.setdefault(distance[identity], []).append(step)
+    for step_id, step in lineage.steps.items():
+        rows.setdefault(distance[step_id], []).append(step)
     return [rows[each] for each in sorted(rows, reverse=True)]
 
 
@@ -72,23 +73,24 @@ def _legend() -> Iterator[str]:
         yield f'<text x="{x + 44}" y="20" {_FONT}>{escape(label)}</text>'
 
 
-def _ties(step: Step, places: dict[bytes, tuple[int, int]]) -> Iterator[str]:
-    to_x, to_y = places[step.identity]
+def _ties(step: Step, positions: dict[bytes, tuple[int, int]]) -> Iterator[str]:
+    to_x, to_y = positions[step.identity]
     for label, other in step.links:
-        x, y = places[other]
+        x, y = positions[other]
         begin, end = (x + _WIDTH // 2, y + _HEIGHT), (to_x + _WIDTH // 2, to_y)
         bend = f"C{begin[0]} {begin[1] + 25} {end[0]} {end[1] - 25} {end[0]} {end[1]}"
         yield f'<path d="M{begin[0]} {begin[1]}{bend}" stroke="#555" fill="none"{_LINES[label]}/>'
 
 
 def _box(step: Step, x: int, y: int) -> Iterator[str]:
-    whole = f"{step.identity.hex()} {title(step)}{said(step)}"
-    yield f"<g><title>{escape('; '.join([whole, *more(step)]))}</title>"
+    tooltip = f"{step.identity.hex()} {title(step)}{said(step)}"
+    yield f"<g><title>{escape('; '.join([tooltip, *more(step)]))}</title>"
     fill = _FILLS.get(step.kind, "white")
     size = f'width="{_WIDTH}" height="{_HEIGHT}" rx="5"'
     yield f'<rect x="{x}" y="{y}" {size} fill="{fill}" stroke="#555"/>'
-    identity = step.identity.hex()
-    short = f"{identity[:12]}:{identity[16:].lstrip('0') or '0'}"  # As `zray-node why` takes it.
+    step_id = step.identity.hex()
+    # This is the form that `zray-node why` accepts.
+    short = f"{step_id[:12]}:{step_id[16:].lstrip('0') or '0'}"
     for line, text in enumerate((title(step), short), 1):
         if len(text) > _CHARACTERS_MAX:
             text = text[: _CHARACTERS_MAX - 1] + "…"

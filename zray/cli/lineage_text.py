@@ -1,8 +1,7 @@
-"""The lineage of an object as text: a tree with the object at its top.
+"""Prints a lineage graph as a tree, with the object at the top.
 
-What    A line for each step: its id, what it is, where and how long it ran. Below it what it takes,
-        the call before it, and the run that has submitted it. What was shown is not shown again.
-Never   asks anybody.
+Each step has a line with its id, kind, worker and duration. Its children are its arguments, the
+actor's previous call and the submitting task. A repeated subtree is printed only once.
 """
 
 from __future__ import annotations
@@ -15,42 +14,42 @@ from .lineage_graph import Lineage, Step
 
 
 def tree(lineage: Lineage) -> str:
-    """Return the tree, and under it what is missing."""
-    shown: set[bytes] = set()
-    return "\n".join([*_lines(lineage, lineage.root, shown, "", ""), *notes(lineage)])
+    """Return the tree, followed by notes about missing data."""
+    printed: set[bytes] = set()
+    return "\n".join([*_lines(lineage, lineage.root, printed, "", ""), *notes(lineage)])
 
 
 def _lines(
-    lineage: Lineage, identity: bytes, shown: set[bytes], head: str, indent: str
+    lineage: Lineage, step_id: bytes, printed: set[bytes], head: str, indent: str
 ) -> Iterator[str]:
-    step = lineage.steps[identity]
-    again = identity in shown and bool(step.links)
-    yield f"{head}{identity.hex()}  {title(step)}{' (see above)' if again else said(step)}"
+    step = lineage.steps[step_id]
+    again = step_id in printed and bool(step.links)
+    yield f"{head}{step_id.hex()}  {title(step)}{' (see above)' if again else said(step)}"
     if again:
         return
-    shown.add(identity)
+    printed.add(step_id)
     rest = more(step)
     last = len(step.links) + len(rest) - 1
     for position, (label, other) in enumerate(step.links):
         branch, below = ("└─ ", "   ") if position == last else ("├─ ", "│  ")
-        yield from _lines(lineage, other, shown, f"{indent}{branch}{label} ", indent + below)
+        yield from _lines(lineage, other, printed, f"{indent}{branch}{label} ", indent + below)
     for position, text in enumerate(rest, len(step.links)):
         yield f"{indent}{'└─ ' if position == last else '├─ '}{text}"
 
 
 def title(step: Step) -> str:
-    """Return what a step is, in a few words."""
+    """Return a step's name and kind."""
     return f"{step.name or '?'}: {step.kind}" if step.kind not in ("", "put") else "put()"
 
 
 def said(step: Step) -> str:
-    """Return what else there is to say of a step."""
+    """Return the text that follows a step's title."""
     owner = owner_of(step.identity)
-    who = f" of {'driver' if is_guest(owner) else 'worker'} {owner.hex()}"
+    owner_text = f" of {'driver' if is_guest(owner) else 'worker'} {owner.hex()}"
     if not step.kind:
-        return f"{who}, or it ran too long ago for anybody to know"
+        return f"{owner_text}, or a task whose record has expired"
     if step.kind in ("put", "actor"):
-        return who
+        return owner_text
     run = step.run
     if run is None:
         return "; where it ran is not known (any more)"
@@ -64,20 +63,18 @@ def _duration(seconds: float) -> str:
 
 
 def more(step: Step) -> list[str]:
-    """Return what belongs to a step and is no step of its own."""
+    """Return the lines about a step's omitted refs and earlier calls."""
     rest = [f"takes {step.takes_more} more refs"] if step.takes_more else []
     return [*rest, f"after {step.earlier} earlier calls"] if step.earlier > 0 else rest
 
 
 def notes(lineage: Lineage) -> list[str]:
-    """Return what is missing, a line each."""
-    found = []
+    """Return a line for each kind of missing data."""
+    lines = []
     if lineage.left_out:
-        found.append(
+        lines.append(
             f"{lineage.left_out} more steps are left out: ask for the lineage of those above"
         )
     if lineage.dropped:
-        found.append(
-            f"{lineage.dropped} notes of what was made of what are missing: too many came at a time"
-        )
-    return found + [f"node {who}: {reason}" for who, reason in lineage.missing.items()]
+        lines.append(f"{lineage.dropped} lineage records are missing: they were dropped under load")
+    return lines + [f"node {node}: {reason}" for node, reason in lineage.missing.items()]

@@ -1,8 +1,4 @@
-"""What `zray-node list` shows: rows of the state API.
-
-What    Asks a node for rows of its whole cluster, and prints them as a table or as JSON.
-Never   leaves out silently what a node did not say.
-"""
+"""`zray-node list`, which prints rows of the state API as a table or as JSON."""
 
 from __future__ import annotations
 
@@ -21,7 +17,7 @@ _WIDTH_MAX = 1000
 
 @frozen
 class Asked:
-    """What is to be listed: the arguments of the command."""
+    """The arguments of the command."""
 
     of: str
     where: list[str]
@@ -30,35 +26,34 @@ class Asked:
     largest: bool
 
 
-def show(directory: str, asked: Asked, *, as_json: bool) -> int:
-    """Print the rows; returns the exit code."""
-    found = state.rows(
-        asked.of,
+def show(directory: str, request: Asked, *, as_json: bool) -> int:
+    rows = state.rows(
+        request.of,
         address=directory,
-        filters=[_filter(each) for each in asked.where],
-        limit=asked.limit,
-        detail=asked.detail,
+        filters=[_filter(each) for each in request.where],
+        limit=request.limit,
+        detail=request.detail,
         raise_on_missing_output=False,
-        largest=asked.largest,
+        largest=request.largest,
     )
     if as_json:
-        about = {"missing": found.missing, "is_truncated": found.is_truncated}
-        print(json.dumps({"rows": found, **about}))
+        metadata = {"missing": rows.missing, "is_truncated": rows.is_truncated}
+        print(json.dumps({"rows": rows, **metadata}))
         return 0
-    _print(found)
-    if found.is_truncated:
-        print(f"… there are more: see --limit and --where ({len(found)} are shown)")
-    for who, reason in found.missing.items():
-        print(f"not among them is what {who} has: {reason}", file=sys.stderr)
+    _print(rows)
+    if rows.is_truncated:
+        print(f"… there are more: see --limit and --where ({len(rows)} are shown)")
+    for source, reason in rows.missing.items():
+        print(f"the rows of {source} are missing: {reason}", file=sys.stderr)
     return 0
 
 
 def _filter(text: str) -> state.Filter:
     operator = "!=" if "!=" in text else "="
-    column, found, value = text.partition(operator)
-    if not found:
+    column, separator, value = text.partition(operator)
+    if not separator:
         raise errors.OptionError(
-            f"{text!r} is no filter: COLUMN=VALUE, or COLUMN!=VALUE", option="where"
+            f"{text!r} is not a filter: use COLUMN=VALUE or COLUMN!=VALUE", option="where"
         )
     return column, operator, value
 
@@ -77,9 +72,9 @@ def _print(rows: state.StateRows) -> None:
         is_number = isinstance(rows[0][name], int | float) and not name.endswith("_ms")
         table.add_column(name, overflow="fold", justify="right" if is_number else "left")
     for row in rows:
-        # As text: what users wrote is no markup.
+        # Text keeps rich from interpreting user data as markup.
         table.add_row(*(Text(_cell(name, value)) for name, value in row.items()))
-    # Lines longer than the terminal: folded into its width no column could be read.
+    # Allow lines wider than the terminal, because wrapped columns would be unreadable.
     Console(highlight=False, width=_WIDTH_MAX).print(table)
 
 

@@ -1,9 +1,4 @@
-"""What `zray-node logs` does.
-
-What    Prints the end of a node's log file, and follows it across the moment it is moved aside;
-        that of another node as that one reads it out.
-Never   reads more of a file than the lines asked for, and a block.
-"""
+"""`zray-node logs`, which prints the end of a log and follows it across rotations."""
 
 from __future__ import annotations
 
@@ -18,17 +13,17 @@ from zray.launch.admin_client import Observer
 _BLOCK_BYTES = 64 * 1024
 _POLL_S = 0.1
 _REMOTE_POLL_S = 0.5
-"""Each look is a question to two nodes."""
+"""A longer interval, because each poll involves two nodes."""
 
 
 def show(directory: str, name: str, lines: int, *, follow: bool) -> int:
-    """Print the last ``lines`` of a log; returns the exit code."""
+    """Print the last ``lines`` of a log, and return the exit code."""
     path = os.path.join(directory, name)
     try:
         file = open(path, "rb")  # noqa: SIM115
     except FileNotFoundError:
         print(
-            f"zray-node: {path} is not there: no node that stays has run in this directory",
+            f"zray-node: {path} does not exist: no persistent node has run in this directory",
             file=sys.stderr,
         )
         return 3
@@ -45,21 +40,19 @@ def show(directory: str, name: str, lines: int, *, follow: bool) -> int:
 
 
 def show_remote(directory: str, node: str, name: str, lines: int, *, follow: bool) -> int:
-    """Print the last ``lines`` of another node's log; returns the exit code.
+    """Print the last ``lines`` (at most 10,000) of another node's log, and return the exit code.
 
     Args:
-        directory: of the node to ask.
-        node: how the id of the other one begins.
-        name: of the log.
-        lines: how many, 10 000 at most.
-        follow: go on as lines are added.
+        directory: the directory of the local node, which forwards the query.
+        node: a prefix of the other node's id.
+        name: the log's file name.
     """
     after: list[int] | None = None
-    with Observer(directory) as observer:
+    with Observer(directory) as client:
         try:
             while True:
-                asked = {"node": node, "name": name, "lines": lines, "after": after}
-                _node, inode, end, text = observer.ask("log", **asked)
+                request = {"node": node, "name": name, "lines": lines, "after": after}
+                _node, inode, end, text = client.ask("log", **request)
                 sys.stdout.buffer.write(text)
                 sys.stdout.flush()
                 if not follow:
@@ -72,7 +65,7 @@ def show_remote(directory: str, node: str, name: str, lines: int, *, follow: boo
 
 
 def last_lines(file: BinaryIO, lines: int) -> bytes:
-    """Return the last ``lines`` of a file, which is left at its end."""
+    """Return the last ``lines`` of a file, and leave it positioned at the end."""
     size = at = file.seek(0, os.SEEK_END)
     data = b""
     while at > 0 and data.count(b"\n") <= lines:
@@ -81,12 +74,12 @@ def last_lines(file: BinaryIO, lines: int) -> bytes:
         file.seek(at)
         data = file.read(step) + data
     file.seek(size)
-    kept = data.splitlines(keepends=True)
-    return b"".join(kept[len(kept) - min(lines, len(kept)) :])
+    all_lines = data.splitlines(keepends=True)
+    return b"".join(all_lines[len(all_lines) - min(lines, len(all_lines)) :])
 
 
 def _follow(file: BinaryIO, path: str, directory: str) -> None:
-    """Print what is added, until the node ends."""
+    """Print new data until the node exits."""
     while True:
         data = file.read(_BLOCK_BYTES)
         if data:
@@ -102,9 +95,8 @@ def _follow(file: BinaryIO, path: str, directory: str) -> None:
 
 
 def _moved(file: BinaryIO, path: str) -> bool:
-    """Whether the file was emptied, or another one has its name."""
     try:
-        there = os.stat(path)
+        current = os.stat(path)
     except FileNotFoundError:
-        return False  # Between the move and the next line.
-    return there.st_ino != os.fstat(file.fileno()).st_ino or there.st_size < file.tell()
+        return False  # The log was rotated, and the new file does not exist yet.
+    return current.st_ino != os.fstat(file.fileno()).st_ino or current.st_size < file.tell()

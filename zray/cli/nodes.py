@@ -1,9 +1,4 @@
-"""What `zray-node start`, `stop` and `run` do.
-
-What    Starts a node that outlives the shell, ends one with all its processes, runs a program
-        against one.
-Never   kills a process that it does not know to be the node of the directory.
-"""
+"""`zray-node start`, `stop` and `run`."""
 
 from __future__ import annotations
 
@@ -31,21 +26,19 @@ from zray.protocol.units import MEMORY, STORE
 
 _STOP_TIMEOUT_S = SHUTDOWN_GRACE_S + 10.0
 _FORCE_AFTER_S = 3.0
-"""A node that still answers brings its tables to disk in less."""
+"""A responsive node flushes its tables in less time than this."""
 _POLL_S = 0.01
 
 
 class NoNodeError(errors.NodeStartError):
-    """No node runs where one was looked for.
-
-    Who acts: the caller. What to do: start one.
-    """
+    """No node is running in the selected directory. The user must start one."""
 
 
 def chosen(directory: str | None) -> str:
-    """Return the directory that a command means, whether a node runs in it or not.
+    """Return the directory that a command refers to, whether or not a node runs in it.
 
-    Given, else ZRAY_ADDRESS or a file's address, else the last one started, else the default.
+    The order of precedence is --dir, the configured address, the last node started, and the default
+    directory.
     """
     if directory is not None:
         return os.path.abspath(directory)
@@ -59,31 +52,29 @@ def _chosen_by(address: str) -> str:
     joins = node_address.cluster_of(address)
     if joins is None:
         return os.path.abspath(address)
-    found = discovery.member_here(joins)
-    if found is None:
+    directory = discovery.member_here(joins)
+    if directory is None:
         raise NoNodeError(
-            f"no node of the cluster at {address} runs on this machine: ask on a machine that has"
-            " one, or name a node of yours with --dir"
+            f"no node of the cluster at {address} runs on this machine: run the command on"
+            " a machine that has one, or name a node of yours with --dir"
         )
-    return found
+    return directory
 
 
 def running(directory: str | None) -> str:
-    """Return the directory that a command means; raises NoNodeError where no node runs in it."""
-    found = chosen(directory)
-    node_address.check_visible(found)
-    if node_directory.holder_pid(found) is None:
-        left = " (the last one there has ended)" if node_directory.was_a_node(found) else ""
+    """Return the directory that a command refers to. Raise NoNodeError if no node runs in it."""
+    path = chosen(directory)
+    node_address.check_visible(path)
+    if node_directory.holder_pid(path) is None:
+        note = " (the last one there has ended)" if node_directory.was_a_node(path) else ""
         others = _others() if directory is None else ""
-        raise NoNodeError(
-            f"no node runs in {found}{left}: start one with `zray-node start`{others}"
-        )
-    node_directory.check_private(found)
-    return found
+        raise NoNodeError(f"no node runs in {path}{note}: start one with `zray-node start`{others}")
+    node_directory.check_private(path)
+    return path
 
 
 def _others() -> str:
-    """Return how to name the nodes that run elsewhere: programs have nodes of their own."""
+    """Return a hint about other running nodes, such as the embedded nodes of programs."""
     paths = [path for path in node_directories() if node_directory.holder_pid(path) is not None]
     if not paths:
         return ""
@@ -92,7 +83,7 @@ def _others() -> str:
 
 
 def living() -> str | None:
-    """Return the directory of the node that a command means without naming one, if it runs."""
+    """Return the directory of the default node, or None if it is not running."""
     try:
         return running(None)
     except (NoNodeError, errors.OptionError):
@@ -103,26 +94,27 @@ def living() -> str | None:
 
 
 def start(
-    given: Mapping[str, Any],
+    arguments: Mapping[str, Any],
     directory: str | None,
     *,
     restore: str | None = None,
     block: bool,
     as_json: bool,
 ) -> int:
-    """Start a node that stays; returns the exit code.
+    """Start a persistent node, and return the exit code.
 
     Args:
-        given: settings of the command line.
-        directory: where it is to live, None for the usual place.
-        restore: a backup, with whose tables its cluster begins.
-        block: stay until it ends.
-        as_json: say as JSON how it is reached.
+        arguments: the command line's settings.
+        directory: the node's directory, or None for the default.
+        restore: a backup from which the new cluster takes its tables.
+        block: whether to wait until the node exits.
     """
-    found = config.resolve(given, called="zray-node start")
-    settings, cluster = found.node(), found.cluster()
+    resolved = config.resolve(arguments, called="zray-node start")
+    settings, cluster = resolved.node(), resolved.cluster()
     if restore is not None and (cluster is None or cluster.get("join")):
-        text = "a backup is what a cluster begins with: say --head too, and no --join"
+        text = (
+            "--restore starts a new cluster from a backup: use it with --head, and without --join"
+        )
         raise errors.OptionError(text, option="restore")
     default = node_directory.default_directory()
     if cluster is not None:
@@ -130,43 +122,43 @@ def start(
         settings["cluster"] = cluster = join.node_settings(cluster)
         if joins:
             default = join.free_directory(default, joins)
-    where = node_directory.prepare(directory or default)
-    pid = node_directory.holder_pid(where)
+    path = node_directory.prepare(directory or default)
+    pid = node_directory.holder_pid(path)
     if pid is not None:
         raise errors.NodeStartError(
-            f"a node runs in {where} already, with pid {pid}: use it, stop it with `zray-node stop"
-            f" --dir {where}`, or start another one with --dir"
+            f"a node runs in {path} already, with pid {pid}: use it, stop it with `zray-node stop"
+            f" --dir {path}`, or start another one with --dir"
         )
     if cluster is not None:
-        join.refuse_second_cluster(where, cluster)
+        join.refuse_second_cluster(path, cluster)
     if restore is not None:
-        new_cluster.do("restore", where, os.path.abspath(restore))
+        new_cluster.do("restore", path, os.path.abspath(restore))
     from zray.launch import nodes
 
-    process = nodes.launch_node(where, settings)
-    node_address.remember(where)
+    process = nodes.launch_node(path, settings)
+    node_address.remember(path)
     if block:
         _end_with_us(process)
-    _announce(where, process.pid, as_json=as_json)
+    _announce(path, process.pid, as_json=as_json)
     if block:
         status = process.wait()
-        node_address.forget(where)
+        node_address.forget(path)
         return 0 if status == 0 else 1
-    # It is init's child once we have ended; nobody here will wait for it.
+    # init adopts the node when this process exits, so Popen must not warn about it.
     process.returncode = 0
     return 0
 
 
-def _announce(where: str, pid: int, *, as_json: bool) -> None:
+def _announce(path: str, pid: int, *, as_json: bool) -> None:
     from zray.launch.admin_client import Observer
 
-    with Observer(where) as observer:
-        found = observer.ask("status")
-    total, cluster = found["resources"]["total"], found["cluster"]
+    with Observer(path) as client:
+        status = client.ask("status")
+    total, cluster = status["resources"]["total"], status["cluster"]
     if cluster is not None and cluster["waiting"]:
         print(f"zray-node: {cluster['waiting']}", file=sys.stderr, flush=True)
     if as_json:
-        report = {"directory": where, "pid": pid, "node": found["node"], "resources": total}
+        report = {"directory": path, "pid": pid, "node": status["node"], "resources": total}
         if cluster is not None:
             address, keys = cluster["address"], cluster["keys"]
             report["address"] = address.removeprefix("tcp://")
@@ -178,17 +170,17 @@ def _announce(where: str, pid: int, *, as_json: bool) -> None:
     counted = ((name, amount) for name, amount in total.items() if name not in (MEMORY, STORE))
     offered = ", ".join(f"{amount:g} {name}" for name, amount in counted)
     lines = [
-        f"A node runs in {where} (pid {pid}): {offered}.",
+        f"A node runs in {path} (pid {pid}): {offered}.",
         "",
-        f'  in Python      zray.init(address="auto")     or address={where!r}',
+        f'  in Python      zray.init(address="auto")     or address={path!r}',
         "  a program      zray-node run program.py",
-        "  its state      zray-node status",
-        "  its end        zray-node stop",
+        "  to inspect it  zray-node status",
+        "  to stop it     zray-node stop",
     ]
     if cluster is not None:
-        lines[1:1] = [f"It is one of {cluster['nodes']} of a cluster."] * (cluster["nodes"] > 1)
-        elsewhere = join.driver_address(cluster["address"])
-        lines.insert(-3, f'  elsewhere      zray.init("{elsewhere}")')
+        lines[1:1] = [f"Its cluster has {cluster['nodes']} nodes."] * (cluster["nodes"] > 1)
+        remote_address = join.driver_address(cluster["address"])
+        lines.insert(-3, f'  remote driver  zray.init("{remote_address}")')
         lines += ["", join.invitation(cluster["address"], cluster["keys"])]
     print("\n".join(lines), flush=True)
 
@@ -205,21 +197,21 @@ def _end_with_us(process: subprocess.Popen[bytes]) -> None:
 
 
 def stop(directory: str | None, *, force: bool, as_json: bool) -> int:
-    """End a node and wait until all its processes are gone; returns the exit code."""
-    where = chosen(directory)
-    node_address.check_visible(where)
-    _spare_programs([where], force=force)
-    report, text = _end(where, force=force)
+    """Stop a node, wait until all its processes have exited, and return the exit code."""
+    path = chosen(directory)
+    node_address.check_visible(path)
+    _spare_programs([path], force=force)
+    report, text = _end(path, force=force)
     print(json.dumps(report) if as_json else text, flush=True)
     return 0
 
 
 def stop_all(*, force: bool, as_json: bool) -> int:
-    """End all nodes that this user has started on this machine, the last one first."""
+    """Stop all nodes that this user has started on this host, newest first."""
     reports = []
     _spare_programs(node_address.remembered_all(), force=force)
-    for where in node_address.remembered_all():
-        report, text = _end(where, force=force)
+    for path in node_address.remembered_all():
+        report, text = _end(path, force=force)
         reports.append(report)
         if not as_json:
             print(text, flush=True)
@@ -231,68 +223,68 @@ def stop_all(*, force: bool, as_json: bool) -> int:
 
 
 def _spare_programs(directories: Sequence[str], *, force: bool) -> None:
-    """Name the programs that would fail without these nodes; a person has to say --force then.
+    """Warn about connected programs, and in a terminal refuse to stop without --force.
 
-    Scripts stop nodes in their clean-up, whatever is connected: for them it is a line on stderr.
+    Scripts stop nodes during cleanup regardless of programs, so they get only a line on stderr.
     """
     from zray.launch.admin_client import Observer
 
     programs: list[str] = []
-    for where in () if force else directories:
-        if node_directory.holder_pid(where) is not None:
+    for path in () if force else directories:
+        if node_directory.holder_pid(path) is not None:
             with contextlib.suppress(errors.NodeStartError, errors.NodeDiedError):
-                with Observer(where) as observer:
-                    jobs = observer.ask("jobs")
+                with Observer(path) as client:
+                    jobs = client.ask("jobs")
                 running = [job for job in jobs if job["state"] == "running"]
                 programs += [f"{job['entrypoint']} (pid {job['pid']})" for job in running]
     if programs:
-        told = f"these programs are connected, and fail without it: {', '.join(programs)}"
+        message = f"these programs are connected, and fail without it: {', '.join(programs)}"
         if sys.stdin.isatty():
-            raise errors.UserError(f"{told}. End them first, or use `zray-node stop --force`")
-        print(f"zray-node: {told}", file=sys.stderr)
+            raise errors.UserError(f"{message}. End them first, or use `zray-node stop --force`")
+        print(f"zray-node: {message}", file=sys.stderr)
 
 
-def _end(where: str, *, force: bool) -> tuple[dict[str, Any], str]:
-    pid = node_directory.holder_pid(where)
+def _end(path: str, *, force: bool) -> tuple[dict[str, Any], str]:
+    pid = node_directory.holder_pid(path)
     if pid is None:
-        node_address.forget(where)
-        return {"directory": where, "stopped": False}, f"no node runs in {where}"
+        node_address.forget(path)
+        return {"directory": path, "stopped": False}, f"no node runs in {path}"
     processes = _processes_of(pid)
     if force:
-        # Its lock says that this pid is the node; its workers and zygote end with it.
+        # The lock proves that this pid is the node. Its workers and zygote exit with it.
         os.kill(pid, signal.SIGTERM)
-        if not _await_end(where, processes, _FORCE_AFTER_S):
+        if not _await_end(path, processes, _FORCE_AFTER_S):
             os.kill(pid, signal.SIGKILL)
-    elif other_release(where):
-        os.kill(pid, signal.SIGTERM)  # Every release shuts down in good order at this signal.
+    elif other_release(path):
+        os.kill(pid, signal.SIGTERM)  # Every release shuts down cleanly on SIGTERM.
     else:
-        _ask_to_stop(where)
-    if not _await_end(where, processes):
+        _ask_to_stop(path)
+    if not _await_end(path, processes):
         raise errors.NodeDiedError(
-            f"the node in {where} (pid {pid}) has not ended after {_STOP_TIMEOUT_S:g} s: use"
+            f"the node in {path} (pid {pid}) has not ended after {_STOP_TIMEOUT_S:g} s: use"
             " `zray-node stop --force`"
         )
-    node_address.forget(where)
+    node_address.forget(path)
     return (
-        {"directory": where, "stopped": True, "pid": pid},
-        f"the node in {where} (pid {pid}) has ended",
+        {"directory": path, "stopped": True, "pid": pid},
+        f"the node in {path} (pid {pid}) has ended",
     )
 
 
-def _ask_to_stop(where: str) -> None:
+def _ask_to_stop(path: str) -> None:
     from zray.launch.admin_client import Observer
 
     try:
-        with Observer(where) as observer:
-            observer.stop("zray-node stop")
+        with Observer(path) as client:
+            client.stop("zray-node stop")
     except errors.NodeStartError:
-        if node_directory.holder_pid(where) is None:
-            return  # It was ending already.
+        if node_directory.holder_pid(path) is None:
+            return  # The node was already exiting.
         raise
 
 
 def _processes_of(pid: int) -> list[Any]:
-    """Return the node's process and those below it, as they are now."""
+    """Return the node's process and its current descendants."""
     import psutil
 
     try:
@@ -302,9 +294,9 @@ def _processes_of(pid: int) -> list[Any]:
         return []
 
 
-def _await_end(where: str, processes: list[Any], timeout_s: float = _STOP_TIMEOUT_S) -> bool:
+def _await_end(path: str, processes: list[Any], timeout_s: float = _STOP_TIMEOUT_S) -> bool:
     deadline = time.monotonic() + timeout_s
-    while node_directory.holder_pid(where) is not None or any(map(_lives, processes)):
+    while node_directory.holder_pid(path) is not None or any(map(_lives, processes)):
         if time.monotonic() > deadline:
             return False
         time.sleep(_POLL_S)
@@ -333,14 +325,14 @@ def run(
     address: str | None = None,
     keys: str | None = None,
 ) -> NoReturn:
-    """Become a Python process that runs ``program``; never returns.
+    """Replace this process with a Python process that runs ``program``.
 
-    Raises OptionError for a script that is not there, NoNodeError where --dir has no node.
+    Raises OptionError if the script does not exist, and NoNodeError if --dir has no node.
     """
-    given = {"--embedded": embedded, "--dir": directory, "--address": address}
-    said = [option for option, value in given.items() if value]
-    if len(said) > 1:
-        raise errors.OptionError(f"{' and '.join(said)} exclude each other", option="dir")
+    options = {"--embedded": embedded, "--dir": directory, "--address": address}
+    used = [option for option, value in options.items() if value]
+    if len(used) > 1:
+        raise errors.OptionError(f"{' and '.join(used)} exclude each other", option="dir")
     if not module and not os.path.isfile(program):
         raise errors.OptionError(f"there is no script {shlex.quote(program)}", option="program")
     environment = dict(os.environ)
@@ -349,7 +341,7 @@ def run(
     if embedded:
         environment["ZRAY_ADDRESS"] = "local"
     elif address is not None:
-        node_address.cluster_of(address)  # Refused here, where the option is.
+        node_address.cluster_of(address)  # Validate the address before the program starts.
         environment["ZRAY_ADDRESS"] = address
     elif directory is not None:
         environment["ZRAY_ADDRESS"] = running(directory)

@@ -1,8 +1,4 @@
-"""Options that several commands of zray-node take.
-
-What    Each with its help, under the name of its type.
-Never   does what they say.
-"""
+"""The options that several commands of `zray-node` share, with their help."""
 
 from __future__ import annotations
 
@@ -10,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-Json = Annotated[bool, typer.Option("--json", help="Print JSON and nothing else.")]
+Json = Annotated[bool, typer.Option("--json", help="Print only JSON.")]
 Dir = Annotated[
     str | None,
     typer.Option(
@@ -19,30 +15,49 @@ Dir = Annotated[
 ]
 Address = Annotated[
     str | None,
-    typer.Option(metavar="zray://HOST:PORT", help="A node of a cluster, on any machine."),
+    typer.Option(
+        metavar="zray://HOST:PORT",
+        help="Connect to the cluster of this node, which may be on any machine.",
+    ),
 ]
 AddressKeys = Annotated[
-    str | None, typer.Option(metavar="DIR", help="That cluster's keys, or none.")
+    str | None,
+    typer.Option(
+        metavar="DIR", help="The key directory for --address, or none if the cluster has no keys."
+    ),
 ]
 
 LineageBytes = Annotated[
-    str | None, typer.Option(metavar="BYTES", help="Lineage to keep for each job. Default: 1GiB.")
+    str | None,
+    typer.Option(
+        metavar="BYTES", help="Size limit of the lineage kept for each job. Default: 1GiB."
+    ),
 ]
 LineageCopies = Annotated[
-    int | None, typer.Option(metavar="N", help="Other nodes that keep a copy. Default: 1.")
+    int | None,
+    typer.Option(
+        metavar="N", help="Number of other nodes that keep a replica of the lineage. Default: 1."
+    ),
 ]
 
 Head = Annotated[
-    bool | None, typer.Option("--head", help="Be the first node of a cluster.", show_default=False)
+    bool | None,
+    typer.Option(
+        "--head", help="Start a new cluster, with this node as its head.", show_default=False
+    ),
 ]
 Join = Annotated[
-    str | None, typer.Option(metavar="HOST:PORT", help="Join the cluster of the node there.")
+    str | None,
+    typer.Option(metavar="HOST:PORT", help="Join the cluster of the node at this address."),
 ]
 Voter = Annotated[
     bool | None,
     typer.Option(
         "--voter",
-        help="Keep the cluster's tables too. With two such nodes it outlives its first one.",
+        help=(
+            "With --join: replicate the GCS tables. With two such nodes, the cluster survives"
+            " the loss of its head."
+        ),
         show_default=False,
     ),
 ]
@@ -50,49 +65,100 @@ LeaseS = Annotated[
     float | None,
     typer.Option(
         metavar="SECONDS",
-        help="With --head: a node that is silent for this long is dead. Default: 2.",
+        help="With --head: declare a node dead after this long without a heartbeat. Default: 2.",
     ),
 ]
 GraceS = Annotated[
     float | None,
     typer.Option(
         metavar="SECONDS",
-        help="With --head: how long a node that can't reach the GCS keeps its actors. Default: 10.",
+        help=(
+            "With --head: how long a node that can't reach the GCS keeps its actors. Default: 10."
+        ),
     ),
 ]
 Restore = Annotated[
     str | None,
-    typer.Option(metavar="FILE", help="With --head: begin with the tables of this backup."),
+    typer.Option(
+        metavar="FILE", help="With --head: start the cluster with the tables from this backup."
+    ),
 ]
 Host = Annotated[
     str | None,
     typer.Option(
         metavar="IP",
-        help="Where other nodes reach this one. Default: the way to who is joined; of a head, this"
-        " machine only.",
+        help=(
+            "Address to listen on for other nodes. Default: with --join, this machine's"
+            " address on the route to that node; with --head, 127.0.0.1."
+        ),
     ),
 ]
-Port = Annotated[int | None, typer.Option(help="Its TCP port. Default: one that is free.")]
+Port = Annotated[
+    int | None,
+    typer.Option(
+        metavar="PORT", help="TCP port for messages from other nodes. Default: a free port."
+    ),
+]
 BulkPort = Annotated[
     int | None,
-    typer.Option(help="TCP port that objects are sent to. Default: one that is free."),
+    typer.Option(metavar="PORT", help="TCP port for object transfers. Default: a free port."),
 ]
 Advertise = Annotated[
     str | None,
-    typer.Option(metavar="HOST[:PORT]", help="What to tell others where that differs (NAT)."),
+    typer.Option(
+        metavar="HOST[:PORT]",
+        help=(
+            "Address at which other nodes reach this one, if it differs from --host and --port"
+            " (NAT)."
+        ),
+    ),
 ]
 BulkAdvertise = Annotated[
     str | None,
-    typer.Option(metavar="HOST[:PORT]", help="The same of --bulk-port. Default: that host."),
+    typer.Option(
+        metavar="HOST[:PORT]",
+        help="Like --advertise, for --bulk-port. Default: the host of --advertise.",
+    ),
 ]
 Keys = Annotated[
     str | None,
     typer.Option(
         metavar="DIR",
-        help="The cluster's keys; a head makes them. Default: ~/.zray/cluster. none: this machine"
-        " only, open to all its users.",
+        help=(
+            "The cluster's key directory; a head creates it if needed. Default:"
+            " ~/.zray/cluster. With none, the cluster is limited to this machine and open to"
+            " all its users."
+        ),
     ),
 ]
 Labels = Annotated[
-    str | None, typer.Option(metavar="NAME=VALUE,…", help="What programs may choose it by.")
+    str | None,
+    typer.Option(
+        metavar="NAME=VALUE,…", help="Labels by which tasks and actors can select this node."
+    ),
+]
+ObjectStoreMemory = Annotated[
+    str | None,
+    typer.Option(metavar="BYTES", help="Size of the shared-memory object store, such as 2GiB."),
+]
+SpillDirectory = Annotated[
+    str | None,
+    typer.Option(
+        metavar="DIR", help="Directory to which objects are spilled when the store is full."
+    ),
+]
+NewNodeDir = Annotated[
+    str | None,
+    typer.Option(
+        "--dir",
+        metavar="DIR",
+        help=(
+            "Directory for the node's sockets, logs and tables. Default: a temporary one for"
+            " your user."
+        ),
+    ),
+]
+Block = Annotated[
+    bool,
+    typer.Option("--block", help="Stay in the foreground until the node exits; Ctrl-C stops it."),
 ]

@@ -1,8 +1,7 @@
-"""What `zray-node replay` does.
+"""`zray-node replay`, which replays an actor's journal in this process and prints each call.
 
-What    Steps through the calls of an actor that has a journal, in this process, and prints each;
-        writes them into a file for another machine; holds them against changed code.
-Never   changes the actor, or begins anything elsewhere.
+It can also export the journal for another machine, or compare the results with those of changed
+code. The live actor is not affected, and the replayed calls submit no work.
 """
 
 from __future__ import annotations
@@ -42,71 +41,71 @@ class Asked:
     diff: str | None = None
 
 
-def replay(actor: str, directory: str | None, asked: Asked) -> int:
-    """Print the calls of an actor; returns the exit code: 1 where an outcome differs."""
+def replay(actor: str, directory: str | None, request: Asked) -> int:
+    """Replay an actor's calls. Return 1 if a result differs from the recorded one, else 0."""
     if os.path.isfile(actor):
-        return _replay_file(actor, asked)
+        return _replay_file(actor, request)
     import zray
     from zray import _global_state
     from zray.serialization import functions
     from zray.store.journal import read_journal
 
     running = nodes.running(directory)
-    path, identity = _journal_of(actor, running)
+    path, actor_id = _journal_of(actor, running)
     records = list(read_journal(path, whole=True))
     with zray.init(running, log_to_driver=False):
         runtime = _global_state.runtime()
-        if asked.export is not None:
-            return _export(identity, records, runtime.functions.fetch, asked.export)
+        if request.export is not None:
+            return _export(actor_id, records, runtime.functions.fetch, request.export)
         from zray.actors.values import Values
 
         load = partial(
-            _load, asked.diff, lambda code: functions.load(runtime.functions.fetch(code))
+            _load, request.diff, lambda code: functions.load(runtime.functions.fetch(code))
         )
-        return _step(records, Values(runtime), load, asked)
+        return _step(records, Values(runtime), load, request)
 
 
 def _journal_of(actor: str, directory: str) -> tuple[str, str]:
-    """Return the path of an actor's journal, and its id."""
+    """Return the path of an actor's journal, and the actor's id."""
     from zray.launch.admin_client import Observer
 
-    with Observer(directory) as observer:
-        rows = observer.ask("actors")
+    with Observer(directory) as client:
+        rows = client.ask("actors")
     named = [row["actor_id"] for row in rows if row.get("name") == actor]
-    found = {
+    journals = {
         entry.name.split(".")[0]: entry.path
         for entry in os.scandir(directory)
         if entry.name.endswith((".journal", ".journal.failed"))
         and entry.name.startswith(tuple(named or [actor]))
     }
-    if len(found) != 1:
-        what = (
-            "several actors are named so here"
-            if found
-            else "no actor with a journal is named so here"
+    if len(journals) != 1:
+        problem = (
+            "several actors on this node match"
+            if journals
+            else "no actor with a journal on this node matches"
         )
         raise errors.OptionError(
-            f'{actor}: {what}. Actors have one with recovery="replay", on the node'
-            " that they live on: choose it with --dir",
+            f'{actor}: {problem}. An actor with recovery="replay" has a journal on the node'
+            " where it runs: select that node with --dir",
             option="actor",
         )
-    ((identity, path),) = found.items()
-    return path, identity
+    ((actor_id, path),) = journals.items()
+    return path, actor_id
 
 
 def _load(changed: str | None, load: Callable[[bytes], Any], code: bytes) -> type:
     if changed is None:
         return cast("type", load(code))
-    where, _colon, name = changed.rpartition(":")
-    if not where:
+    source, _colon, name = changed.rpartition(":")
+    if not source:
         raise errors.OptionError("--diff takes FILE.py:CLASS or MODULE:CLASS", option="diff")
-    if where.endswith(".py"):
-        members = runpy.run_path(where, run_name="replayed")
+    if source.endswith(".py"):
+        members = runpy.run_path(source, run_name="replayed")
     else:
         sys.path.insert(0, os.getcwd())
-        members = vars(importlib.import_module(where))
+        members = vars(importlib.import_module(source))
     if name not in members:
-        raise errors.OptionError(f"{where} has no class {name}", option="diff")
+        raise errors.OptionError(f"{source} has no class {name}", option="diff")
     return cast("type", getattr(members[name], "__wrapped__", members[name]))
 
 
@@ -114,7 +113,7 @@ def _load(changed: str | None, load: Callable[[bytes], Any], code: bytes) -> typ
 
 
 def _export(
-    identity: str,
+    actor_id: str,
     records: list[Record],
     fetch: Callable[[bytes], bytes],
     path: str,
@@ -123,52 +122,54 @@ def _export(
 
     code = fetch(Past(records[:1]).class_id)
     with open(path, "wb") as file:
-        file.write(packb({_KEY: _FORMAT, "actor": identity, "code": code, "records": records}))
+        file.write(packb({_KEY: _FORMAT, "actor": actor_id, "code": code, "records": records}))
     print(f"{path} has {len(records)} records and the class: zray-node replay {path}")
     return 0
 
 
-def _replay_file(path: str, asked: Asked) -> int:
+def _replay_file(path: str, request: Asked) -> int:
     from zray.actors.values import Values
     from zray.serialization import functions
 
-    found: Any = None
+    contents: Any = None
     with contextlib.suppress(ValueError), open(path, "rb") as file:
-        found = unpackb(file.read(), strict_map_key=False)
-    if type(found) is not dict or found.get(_KEY) != _FORMAT:
+        contents = unpackb(file.read(), strict_map_key=False)
+    if type(contents) is not dict or contents.get(_KEY) != _FORMAT:
         raise errors.OptionError(
             f"{path} was not written by `zray-node replay --export` of this release", option="actor"
         )
-    load = partial(_load, asked.diff, lambda _code: functions.load(found["code"]))
-    return _step(found["records"], Values(cast("Any", None)), load, asked)
+    load = partial(_load, request.diff, lambda _code: functions.load(contents["code"]))
+    return _step(contents["records"], Values(cast("Any", None)), load, request)
 
 
 # -- steps -----------------------------------------------------------------------------------------
 
 
-def _step(records: Iterable[Any], values: Any, load: Callable[[bytes], type], asked: Asked) -> int:
+def _step(
+    records: Iterable[Any], values: Any, load: Callable[[bytes], type], request: Asked
+) -> int:
     from zray.actors.replay.stepper import Steps
 
     def run(
         number: int, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
-        if asked.debug and number == (asked.to or 0):
+        if request.debug and number == (request.to or 0):
             return pdb.Pdb().runcall(method, *args, **kwargs)
         return method(*args, **kwargs)
 
     steps, differs = Steps(map(tuple, records), values, load, run), False
     for step in steps:
-        given = [*map(_shown.repr, step.args)]
-        given += [f"{name}={_shown.repr(each)}" for name, each in (step.kwargs or {}).items()]
-        came = step.skipped or (
+        arguments = [*map(_shown.repr, step.args)]
+        arguments += [f"{name}={_shown.repr(each)}" for name, each in (step.kwargs or {}).items()]
+        result = step.skipped or (
             _shown.repr(step.value) if step.error is None else f"raised {step.error!r}"
         )
-        note = "  <- it had another outcome" if step.differs else ""
-        print(f"{step.number:6} {step.method}({', '.join(given)}) -> {came}{note}")
+        note = "  <- the recorded result differs" if step.differs else ""
+        print(f"{step.number:6} {step.method}({', '.join(arguments)}) -> {result}{note}")
         differs = differs or step.differs
-        if step.number == asked.to or (differs and asked.diff is not None):
+        if step.number == request.to or (differs and request.diff is not None):
             break
-    print(f"the state behind that: {_state(steps.value)}")
+    print(f"the state after that: {_state(steps.value)}")
     return int(differs)
 
 

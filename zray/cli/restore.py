@@ -1,8 +1,4 @@
-"""The tables that a new cluster begins with, made by the process that opens such tables.
-
-What    do() runs brokers/gcs/restore.py, which prints what it has found.
-Never   opens the tables itself: that takes the code of a node.
-"""
+"""Restores or recovers GCS tables in a subprocess, because that needs the node's code."""
 
 from __future__ import annotations
 
@@ -15,26 +11,25 @@ from typing import Any
 from zray import errors
 
 _TABLES = "cluster-gcs"
-"""Where they are in the directory of a node."""
+"""The tables' subdirectory in a node's directory."""
 
 
-def do(what: str, directory: str, *more: str) -> dict[str, Any]:
-    """Restore, look or recover; returns what is said of it.
+def do(action: str, directory: str, *arguments: str) -> dict[str, Any]:
+    """Run brokers/gcs/restore.py on a node's directory, and return its report.
 
     Args:
-        what: see above.
-        directory: of a node.
-        more: the file of the backup.
+        action: "restore", "look" or "recover".
+        arguments: the backup file, for "restore".
 
     Raises:
-        GcsUnavailableError: a process uses the tables, or the disk does not take them.
-        GcsError: it is refused for another reason.
+        GcsUnavailableError: the tables are in use, or cannot be written.
+        GcsError: the action failed for another reason.
     """
     tables = os.path.join(os.path.abspath(directory), _TABLES)
-    command = [sys.executable, "-P", "-m", "zray.brokers.gcs.restore", what, tables, *more]
-    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
-    said: dict[str, Any] = json.loads(done.stdout.splitlines()[-1]) if done.stdout else {}
-    if done.returncode:
-        text = said.get("error", f"it ended with status {done.returncode}")
-        raise (errors.GcsUnavailableError if said.get("is_used") else errors.GcsError)(text)
-    return said
+    command = [sys.executable, "-P", "-m", "zray.brokers.gcs.restore", action, tables, *arguments]
+    process = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
+    report: dict[str, Any] = json.loads(process.stdout.splitlines()[-1]) if process.stdout else {}
+    if process.returncode:
+        text = report.get("error", f"it ended with status {process.returncode}")
+        raise (errors.GcsUnavailableError if report.get("is_used") else errors.GcsError)(text)
+    return report

@@ -1,9 +1,4 @@
-"""What `zray-node status` shows.
-
-What    Asks a node its questions and prints the answers as tables, or all of them as JSON; what is
-        wrong is that of all nodes, of which those that say nothing are named.
-Never   computes what the node could have said itself.
-"""
+"""`zray-node status` and `zray-node why`, which print a node's replies as text or JSON."""
 
 from __future__ import annotations
 
@@ -16,17 +11,16 @@ from zray.protocol.labels import NODE_ID_LABEL
 from zray.protocol.units import MEMORY, STORE
 from zray.util.explanations import Why
 
-# What `zray-node why` does.
-#
-# What    Asks a node what something waits for, and prints the way to it.
-# Never   knows more than the nodes have said.
 
-
-def why(directory: str, identity: str, *, as_json: bool) -> int:
-    """Print what ``identity`` waits for; returns the exit code."""
-    with Observer(directory) as observer:
-        found = Why(observer.ask("why", id=identity)["steps"])
-    print(json.dumps({"steps": found.steps, "deadlock": found.is_deadlock}) if as_json else found)
+def why(directory: str, target: str, *, as_json: bool) -> int:
+    """Print the reasons why ``target`` waits, and return the exit code."""
+    with Observer(directory) as client:
+        explanation = Why(client.ask("why", id=target)["steps"])
+    print(
+        json.dumps({"steps": explanation.steps, "deadlock": explanation.is_deadlock})
+        if as_json
+        else explanation
+    )
     return 0
 
 
@@ -40,23 +34,20 @@ _QUESTIONS = ("status", "nodes", "workers", "actors", "tasks", "objects", "jobs"
 
 
 def status(directory: str, *, as_json: bool, check: bool = False) -> int:
-    """Print the state of a cluster, asked of the node in ``directory``; returns the exit code.
+    """Print the state of the cluster of the node in ``directory``, and return the exit code.
 
-    Args:
-        directory: of the node to ask.
-        as_json: print JSON.
-        check: return PROBLEMS_CODE where something is wrong.
+    With ``check``, the exit code is PROBLEMS_CODE if there are problems.
     """
-    with Observer(directory) as observer:
-        found = {what: observer.ask(what) for what in _QUESTIONS}
-        everywhere = observer.ask("cluster_status")
+    with Observer(directory) as client:
+        replies = {query: client.ask(query) for query in _QUESTIONS}
+        cluster_status = client.ask("cluster_status")
     report = {
-        **found.pop("status"),
-        **found,
-        "problems": everywhere["problems"],
-        "missing": everywhere["missing"],
-        "all_nodes": everywhere["nodes"],
-        "status_of": everywhere["status_of"],
+        **replies.pop("status"),
+        **replies,
+        "problems": cluster_status["problems"],
+        "missing": cluster_status["missing"],
+        "all_nodes": cluster_status["nodes"],
+        "status_of": cluster_status["status_of"],
     }
     if as_json:
         print(json.dumps(report, indent=2))
@@ -66,7 +57,6 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
 
 
 def size(nbytes: float) -> str:
-    """Return a number of bytes as people read it: 1.5 GiB."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if nbytes < 1024:
             return f"{nbytes:.3g} {unit}" if unit != "B" else f"{int(nbytes)} B"
@@ -75,7 +65,6 @@ def size(nbytes: float) -> str:
 
 
 def duration(seconds: float) -> str:
-    """Return a duration as people read it: 3 h 12 min."""
     for unit, step, below in (("d", 86400, "h"), ("h", 3600, "min"), ("min", 60, "s")):
         if seconds >= step:
             rest = {"h": 3600, "min": 60, "s": 1}[below]
@@ -128,7 +117,7 @@ def _show_nodes(console: Console, report: dict[str, Any]) -> None:
     table.padding = (0, 1, 0, 0)  # A row of an ordinary node fits into 80 columns.
     for column in table.columns[:-1]:
         column.no_wrap = True  # Ids and addresses are copied into commands.
-    # The dead last, and of those the newest: a cluster that has run for long has many.
+    # List dead nodes last, newest first, because a long-running cluster has many.
     rows = sorted(report["all_nodes"], key=lambda row: (row["state"] == "DEAD", -_begun(row)))
     for row in rows[:_ROWS_MAX]:
         table.add_row(*_node_cells(row, report))
@@ -136,14 +125,14 @@ def _show_nodes(console: Console, report: dict[str, Any]) -> None:
     console.print(table)
     voters = report["cluster"]["voters"]
     if len(voters) > 1:
-        leader = report["cluster"]["gcs"] or "nobody for now"
+        leader = report["cluster"]["gcs"] or "no node at the moment"
         console.print(f"  tables: at {', '.join(sorted(voters))}, led by {leader}")
-    whole = report["cluster"]["resources"]
+    totals = report["cluster"]["resources"]
     console.print(
         "  all nodes: "
         + ", ".join(
-            f"{whole['available'].get(name, 0.0):g} of {amount:g} {name} free"
-            for name, amount in whole["total"].items()
+            f"{totals['available'].get(name, 0.0):g} of {amount:g} {name} free"
+            for name, amount in totals["total"].items()
             if name not in (MEMORY, STORE)
         )
     )
@@ -151,7 +140,7 @@ def _show_nodes(console: Console, report: dict[str, Any]) -> None:
 
 
 def _sums(statuses: list[dict[str, Any]]) -> str:
-    """Return what there is on all nodes together."""
+    """Return a line with the totals over all nodes."""
     tasks = sum(each["scheduler"]["queued_tasks"] for each in statuses)
     running = sum(each["scheduler"]["running_tasks"] for each in statuses)
     actors = sum(sum(each["actor_counts"].values()) for each in statuses)
@@ -165,8 +154,8 @@ def _sums(statuses: list[dict[str, Any]]) -> str:
 
 
 def _begun(row: dict[str, Any]) -> int:
-    begun: int = row["start_time_ms"]
-    return begun if row["state"] == "DEAD" else 0
+    started_ms: int = row["start_time_ms"]
+    return started_ms if row["state"] == "DEAD" else 0
 
 
 def _node_cells(row: dict[str, Any], report: dict[str, Any]) -> tuple[str, ...]:
@@ -185,21 +174,21 @@ def _node_cells(row: dict[str, Any], report: dict[str, Any]) -> tuple[str, ...]:
         ", ".join(
             f"{name}={value}"
             for name, value in sorted(row["labels"].items())
-            if name != NODE_ID_LABEL  # It stands in the first column.
+            if name != NODE_ID_LABEL  # The first column already shows it.
         ),
     )
 
 
 def _show_resources(console: Console, report: dict[str, Any]) -> None:
-    where = "" if report["cluster"] is None else " of this node"
-    table = _table(f"Resources{where}", "resource", "free", "total")
+    suffix = "" if report["cluster"] is None else " of this node"
+    table = _table(f"Resources{suffix}", "resource", "free", "total")
     total, free = report["resources"]["total"], report["resources"]["available"]
     for name, amount in total.items():
-        left = free.get(name, 0.0)
+        available = free.get(name, 0.0)
         if name == MEMORY:
-            table.add_row(name, size(left), size(amount))
-        elif name != STORE:  # Its row below says what of it is used.
-            table.add_row(name, f"{left:g}", f"{amount:g}")
+            table.add_row(name, size(available), size(amount))
+        elif name != STORE:  # The object store has its own row below.
+            table.add_row(name, f"{available:g}", f"{amount:g}")
     store = report["store"]
     table.add_row(
         "object store",
@@ -220,13 +209,13 @@ def _show_load(console: Console, report: dict[str, Any]) -> None:
     )
     table.add_row("tasks queued", str(scheduler["queued_tasks"]), "")
     table.add_row("tasks running", str(scheduler["running_tasks"]), "")
-    second = scheduler["second_runs"]
-    if second["begun"]:
+    speculative = scheduler["second_runs"]
+    if speculative["begun"]:
         table.add_row(
-            "second runs",
-            str(second["begun"]),
-            f"{second['ended_first']} ended first; {duration(second['seconds'])}, which is"
-            f" {second['share']:.1%} of what functions with speculate=True took",
+            "speculative runs",
+            str(speculative["begun"]),
+            f"{speculative['ended_first']} ended first; {duration(speculative['seconds'])}, which"
+            f" is {speculative['share']:.1%} of what functions with speculate=True took",
         )
     states = report["actor_counts"]
     table.add_row(
@@ -234,35 +223,39 @@ def _show_load(console: Console, report: dict[str, Any]) -> None:
         str(sum(states.values())),
         ", ".join(f"{count} {state.lower()}" for state, count in sorted(states.items())),
     )
-    again = objects["made_again"]
+    reconstructed = objects["made_again"]
     table.add_row(
         "objects",
         str(objects["objects"]),
         f"{objects['stored_objects']} in shared memory ({size(store['used_bytes'])}),"
         f" {objects['spilled_objects']} on disk ({size(objects['spilled_bytes'])})"
-        + (f", {again} tasks run again for lost ones" if again else ""),
+        + (
+            f", {reconstructed} tasks re-executed to reconstruct lost objects"
+            if reconstructed
+            else ""
+        ),
     )
     table.add_row("drivers", str(report["drivers"]), "")
     console.print(table)
 
 
 def _show_uses(console: Console, statuses: list[dict[str, Any]]) -> None:
-    """Say what uses much more than it asks for, or less."""
-    said = {use["name"]: use["text"] for status in statuses for use in status.get("uses", ())}
-    if said:
-        table = _table("Asked and used", "function or class", "")
-        for name, text in list(said.items())[:_ROWS_MAX]:
+    """Show the functions whose resource usage differs greatly from their request."""
+    by_name = {use["name"]: use["text"] for status in statuses for use in status.get("uses", ())}
+    if by_name:
+        table = _table("Requested and used", "function or class", "")
+        for name, text in list(by_name.items())[:_ROWS_MAX]:
             table.add_row(name, text)
         console.print(table)
 
 
 def _show_actors(console: Console, actors: list[dict[str, Any]]) -> None:
-    living = [actor for actor in actors if actor["state"] != "DEAD"]
-    if not living:
+    alive = [actor for actor in actors if actor["state"] != "DEAD"]
+    if not alive:
         return
     table = _table("Actors", "name", "class", "state", "namespace", "id")
-    # Those with a name first: they are what somebody will look for.
-    for actor in sorted(living, key=lambda row: (not row["name"], row["name"]))[:_ROWS_MAX]:
+    # List named actors first, because users look for those.
+    for actor in sorted(alive, key=lambda row: (not row["name"], row["name"]))[:_ROWS_MAX]:
         kind = " (detached)" if actor["detached"] else ""
         if actor["served_by_pid"]:
             kind = f" (served by pid {actor['served_by_pid']})"
@@ -273,7 +266,7 @@ def _show_actors(console: Console, actors: list[dict[str, Any]]) -> None:
             actor["namespace"] if actor["name"] else "",
             actor["actor_id"],
         )
-    _more(table, len(living))
+    _more(table, len(alive))
     console.print(table)
 
 

@@ -1,18 +1,20 @@
-"""The page that shows what runs, and /metrics: what `zray-node dashboard` serves.
+"""The web dashboard and the /metrics endpoint, which `zray-node dashboard` serves.
 
-What    A process beside a node, which asks it once a second while somebody looks.
-Never   changes anything; is imported by what runs tasks: starlette, uvicorn and prometheus-client
-        are for it alone (the extra "dashboard").
+The dashboard is a separate, read-only process. It polls a node once a second while a browser is
+connected. Only this package imports starlette, uvicorn and prometheus-client (the extra
+"dashboard").
 
-Map (P = pure machine, S = shell)
+Files (P = pure state machine, S = does I/O):
 
-    poller.py       S  one round of questions to a node
-    view_model.py      P  what the page shows, from what the node has said
-    spans.py        P  what ran where, for the task stream
-    subscribers.py      S  one round a second for all who look, and none while nobody does
-    auth.py        P  who may look: Host, other sites, frames, methods, the token
-    metrics.py      S  the same numbers, and those of programs, for Prometheus
-    routes.py       S  addresses, headers, files
-    server.py      S  port, certificate and token, and the process
-    page.html  page.css  page.js   all that a browser gets: nothing is built, or from elsewhere
+    auth.py         P  Authorizes requests by host, method, origin and token.
+    metrics.py      S  Built-in and user metrics for Prometheus.
+    poller.py       S  Queries a node for everything that the dashboard shows.
+    routes.py       S  The HTTP routes.
+    server.py       S  The port, the certificate, the token and the server loop.
+    spans.py        P  The recent task runs, for the task stream.
+    subscribers.py  S  Broadcasts updates to the connected browsers.
+    view_model.py   P  Turns query results into the dashboard's sections.
+
+page.html, page.css and page.js are the whole front end. It has no build step and loads nothing from
+other sites.
 """

@@ -1,8 +1,6 @@
-"""Who may look at the page: its name, other sites, frames, methods, the token.
+"""Authorizes the dashboard's requests by their host, method, origin and token.
 
-What    Guard judges a request by its head, and says why it is refused.
-Never   reads a body, or knows what is asked for beyond its path.
-Spec    docs/explanation/threat-model.md, "The page".
+docs/explanation/threat-model.md gives the reasons for these checks.
 """
 
 from __future__ import annotations
@@ -28,17 +26,17 @@ HEADERS: Mapping[str, str] = {
     "cross-origin-resource-policy": "same-origin",
     "cross-origin-opener-policy": "same-origin",
 }
-"""Of every answer: the page takes nothing from elsewhere, and nobody puts it into theirs."""
+"""The headers of every response. They forbid third-party content and framing."""
 
 
 class Guard:
-    """What a request has to show.
+    """The access rules for requests.
 
     Args:
-        token: without it only files are given, which are the same for everybody.
-        names: under which the page is served. Among these "*" stands for every address, which
-            nobody can have a name of his own lead to.
-        files: paths that need no token.
+        token: the bearer token that all paths except ``files`` require.
+        names: the accepted values of the Host header. "*" accepts any IP address, which DNS
+            rebinding cannot exploit.
+        files: the paths of the static files, which contain no data.
     """
 
     def __init__(self, token: str, names: Sequence[str], files: Sequence[str]) -> None:
@@ -49,31 +47,32 @@ class Guard:
     def refusal(
         self, method: str, path: str, headers: Sequence[tuple[str, str]]
     ) -> tuple[int, str] | None:
-        """Return status and reason where a request is refused.
+        """Return (status, reason) if a request must be rejected, or None.
 
         Args:
-            method: of the request.
-            path: without what follows a question mark.
-            headers: names in lower case; some may be there twice.
+            path: the path without the query string.
+            headers: the headers, with lower-case names that may repeat.
         """
         if not self._is_ours([value for name, value in headers if name == "host"]):
             return (
                 421,
-                "this page has another name: open the address that `zray-node dashboard` printed",
+                "wrong host name: open the address that `zray-node dashboard` printed",
             )
         if method not in _METHODS:
-            return 405, "this page changes nothing: GET and HEAD are all there is"
-        known = dict(headers)
-        comes_from = known.get("sec-fetch-site", "none")
-        is_visit = path == "/" and known.get("sec-fetch-dest", "document") == "document"
-        if comes_from not in ("none", "same-origin") and not is_visit:
-            return 403, "requests of other sites are refused"
-        if known.get("sec-fetch-dest") in ("iframe", "frame", "embed", "object"):
-            return 403, "this page is not shown in others"
+            return 405, "the dashboard is read-only: only GET and HEAD are allowed"
+        by_name = dict(headers)
+        fetch_site = by_name.get("sec-fetch-site", "none")
+        is_visit = path == "/" and by_name.get("sec-fetch-dest", "document") == "document"
+        if fetch_site not in ("none", "same-origin") and not is_visit:
+            return 403, "requests from other sites are refused"
+        if by_name.get("sec-fetch-dest") in ("iframe", "frame", "embed", "object"):
+            return 403, "the dashboard cannot be embedded in other pages"
         if path in self._files:
             return None
-        shown = known.get("authorization", "").removeprefix("Bearer ").encode(errors="replace")
-        if not hmac.compare_digest(shown, self._token):
+        presented = (
+            by_name.get("authorization", "").removeprefix("Bearer ").encode(errors="replace")
+        )
+        if not hmac.compare_digest(presented, self._token):
             return (
                 401,
                 "no token, or an old one: open the address that `zray-node dashboard` printed",
@@ -81,13 +80,13 @@ class Guard:
         return None
 
     def _is_ours(self, hosts: list[str]) -> bool:
-        """Whether the one Host is a name of this page: another may be a site that leads here."""
+        """Return whether there is exactly one Host and it is accepted, against DNS rebinding."""
         if len(hosts) != 1:
             return False
-        found = _HOST.fullmatch(hosts[0])
-        if found is None:
-            return False  # Whoever makes an address of it would find another path there.
-        name = (found[1] or found[2]).lower()
+        match = _HOST.fullmatch(hosts[0])
+        if match is None:
+            return False  # A URL built from a malformed Host could have another path.
+        name = (match[1] or match[2]).lower()
         return name in self._names or ("*" in self._names and _is_address(name))
 
 

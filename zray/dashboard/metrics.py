@@ -1,8 +1,8 @@
-"""The numbers of a cluster for Prometheus, asked of the node when they are fetched.
+"""The cluster's metrics for Prometheus, queried from the node on each scrape.
 
-What    Names and labels are Ray's where the meaning is the same, so that a dashboard moves by a
-        search and replace of the prefix.
-Never   has a label of a worker, a task or another id of ours: each would be a series for ever.
+Names and labels follow Ray's where the meaning is the same, so a Grafana dashboard can be ported by
+replacing the prefix. No label contains the id of a worker or task, because each id would create a
+permanent series.
 """
 
 from __future__ import annotations
@@ -33,28 +33,23 @@ _RESERVED_LABELS = ("le", "quantile")
 _SUFFIXES = {"counter": ("_total",), "gauge": ("",), "histogram": ("", "_bucket", "_count", "_sum")}
 """The names that a family of each type occupies."""
 _TYPES = {HISTOGRAM: "histogram", COUNTER: "counter", GAUGE: "gauge"}
-"""Of user metrics with clashing names, the type that is first here keeps its name."""
+"""If user metrics have clashing names, the type that comes first here keeps its name."""
 
 
-def measured(directory: str, growing: Growing) -> tuple[bytes, str]:
-    """Return the numbers of the cluster that a node is in as text, and its media type.
-
-    Args:
-        directory: of the node.
-        growing: what has seen the answers before this one.
-    """
+def measured(directory: str, counters: Growing) -> tuple[bytes, str]:
+    """Query the node in ``directory``, and return the metrics as text with its media type."""
     with Observer(directory) as node:
-        functions, own_figures = node.ask("state", of="functions", limit=5000), node.ask("metrics")
-        found = {
+        functions, user_rows = node.ask("state", of="functions", limit=5000), node.ask("metrics")
+        results = {
             "status": node.ask("cluster_status"),
             "tasks": node.ask("summary", of="tasks", filters=_LIVE)["counts"],
             "actors": node.ask("summary", of="actors")["counts"],
             "functions": functions["rows"],
             "errors": node.ask("summary", of="errors")["counts"],
-            "own": own_figures["rows"],
+            "own": user_rows["rows"],
         }
-    is_whole = not functions["missing"] and not own_figures["missing"]
-    return exposition(growing.told(families(found), is_whole=is_whole)), CONTENT_TYPE_LATEST
+    is_complete = not functions["missing"] and not user_rows["missing"]
+    return exposition(counters.told(families(results), is_whole=is_complete)), CONTENT_TYPE_LATEST
 
 
 def exposition(metrics: Iterable[Metric]) -> bytes:
@@ -77,32 +72,32 @@ def _conventional(family: Metric) -> Metric:
 
 
 class Growing:
-    """Keeps sums over nodes from falling when a node leaves with what it had counted.
+    """Keeps cluster-wide counters from decreasing when a node leaves.
 
-    Prometheus takes a counter that falls for one that has begun anew, and would count all that the
-    other nodes have once more.
+    Prometheus would treat a decrease as a counter reset, and count the remaining nodes' totals
+    again.
     """
 
     def __init__(self) -> None:
         self._asking = Lock()
         self._known: dict[tuple[Any, ...], tuple[float, float]] = {}
-        """Of each series what nodes said last, and what those had that have left."""
+        """For each series, its last reported value and the amount that left with departed nodes."""
 
     def told(self, families: Iterable[Metric], *, is_whole: bool) -> list[Metric]:
-        """Return the metrics of one answer; without sums where a node that lives said nothing."""
-        found = [each for each in families if is_whole or each.type == "gauge"]
+        """Return the adjusted metrics. If a live node did not reply, return only the gauges."""
+        selected = [each for each in families if is_whole or each.type == "gauge"]
         with self._asking:
-            for family in found:
+            for family in selected:
                 if family.type != "gauge":
                     family.samples = list(self._grown(family))
-        return found
+        return selected
 
     def _grown(self, family: Metric) -> Iterator[Sample]:
         has_fallen = False
         for sample in family.samples:
             key = (sample.name, *sorted(sample.labels.items()))
             last, lost = self._known.get(key, (0.0, 0.0))
-            # A negative observation lowers a histogram's sum, so the count before it decides.
+            # A negative observation lowers a histogram's sum, so follow the preceding count.
             if sample.name != f"{family.name}_sum":
                 has_fallen = sample.value < last
             if has_fallen:
@@ -112,28 +107,28 @@ class Growing:
 
 
 class _Families:
-    def __init__(self, found: Iterable[Metric]) -> None:
-        self._found = found
+    def __init__(self, metrics: Iterable[Metric]) -> None:
+        self._found = metrics
 
     def collect(self) -> Iterable[Metric]:
         return self._found
 
 
-def families(found: dict[str, Any]) -> Iterator[Metric]:
-    """Yield the metrics of what a node has said."""
-    built_in = list(_built_in(found))
+def families(results: dict[str, Any]) -> Iterator[Metric]:
+    """Yield the built-in and the user metrics for a node's query results."""
+    built_in = list(_built_in(results))
     yield from built_in
-    yield from own(found["own"], built_in)
+    yield from own(results["own"], built_in)
 
 
-def _built_in(found: dict[str, Any]) -> Iterator[Metric]:
-    nodes = found["status"]["nodes"]
+def _built_in(results: dict[str, Any]) -> Iterator[Metric]:
+    nodes = results["status"]["nodes"]
     yield _gauge("nodes", "Nodes by state", ("State",), _counted((row["state"],) for row in nodes))
-    yield _gauge("resources", "What nodes have", ("Name", "State"), _resources(nodes))
-    stores = [each["store"] for each in found["status"]["status_of"].values()]
+    yield _gauge("resources", "Resources of the nodes", ("Name", "State"), _resources(nodes))
+    stores = [each["store"] for each in results["status"]["status_of"].values()]
     yield _gauge(
         "object_store_memory",
-        "Bytes of objects by where they are",
+        "Bytes of objects by location",
         ("Location",),
         {
             ("MMAP_SHM",): sum(each["used_bytes"] for each in stores),
@@ -143,14 +138,14 @@ def _built_in(found: dict[str, Any]) -> Iterator[Metric]:
     capacity = sum(each["capacity_bytes"] for each in stores)
     yield _gauge("object_store_capacity", "Bytes of shared memory", (), {(): capacity})
     yield from _machines(nodes)
-    tasks = {(name, state): float(many) for (name, _kind, state), many in found["tasks"]}
-    yield _gauge("tasks", "Tasks and calls that wait and run", ("Name", "State"), tasks)
-    yield _gauge("actors", "Actors", ("Name", "State"), {tuple(k): n for k, n in found["actors"]})
-    yield from _functions(found["functions"])
-    errors = {tuple(key): many for key, many in found["errors"]}
+    tasks = {(name, state): float(count) for (name, _kind, state), count in results["tasks"]}
+    yield _gauge("tasks", "Waiting and running tasks and calls", ("Name", "State"), tasks)
+    yield _gauge("actors", "Actors", ("Name", "State"), {tuple(k): n for k, n in results["actors"]})
+    yield from _functions(results["functions"])
+    errors = {tuple(key): count for key, count in results["errors"]}
     yield _gauge("error_kinds", "Errors and deaths by kind", ("Kind", "Name", "Type"), errors)
-    problems = len(found["status"]["problems"])
-    yield _gauge("problems", "What somebody should look at", (), {(): problems})
+    problems = len(results["status"]["problems"])
+    yield _gauge("problems", "Problems that need attention", (), {(): problems})
 
 
 class _Series(NamedTuple):
@@ -171,7 +166,7 @@ class _FamilyKey(NamedTuple):
 
 
 def own(nodes: list[list[list[Any]]], built_in: Iterable[Metric] = ()) -> Iterator[Metric]:
-    """Yield what programs count themselves, summed over nodes; of a gauge the latest value."""
+    """Yield the user metrics, summed over all nodes. A gauge has its latest value."""
     by_family: dict[_FamilyKey, dict[frozenset[tuple[str, str]], _Series]] = {}
     for series in (_Series(*row) for rows in nodes for row in rows):
         name = f"zray_{series.name}"
@@ -194,7 +189,7 @@ def _merged(known: _Series | None, new: _Series) -> _Series:
         return new
     latest = known if known.changed_at > new.changed_at else new
     if new.kind == GAUGE or known.boundaries != new.boundaries:
-        return latest  # A program that runs now may have other boundaries than the last one had.
+        return latest  # A new program may use other boundaries than the last one.
     return latest._replace(values=[a + b for a, b in zip(known.values, new.values, strict=True)])
 
 
@@ -213,13 +208,13 @@ def _unique_names(keys: Iterable[_FamilyKey], built_in: Iterable[Metric]) -> dic
     """Return a name for each family: its own if that is free, else one with zray_user_ in front."""
     taken = {each.name + suffix for each in built_in for suffix in _SUFFIXES[each.type]}
     order = list(_TYPES.values())
-    wanted = deque((key, key.name) for key in sorted(keys, key=lambda k: (order.index(k.type), k)))
+    pending = deque((key, key.name) for key in sorted(keys, key=lambda k: (order.index(k.type), k)))
     names: dict[_FamilyKey, str] = {}
-    while wanted:
-        key, name = wanted.popleft()
+    while pending:
+        key, name = pending.popleft()
         occupied = {name + suffix for suffix in _SUFFIXES[key.type]}
         if occupied & taken:
-            wanted.append((key, name.replace("zray", "zray_user", 1)))
+            pending.append((key, name.replace("zray", "zray_user", 1)))
         else:
             names[key] = name
             taken |= occupied
@@ -242,9 +237,9 @@ def _add_samples(family: Metric, series: _Series) -> None:
 
 def _functions(rows: list[dict[str, Any]]) -> Iterator[Metric]:
     for column, name, text in (
-        ("ran", "tasks_ended", "Tasks and calls that have ended"),
-        ("failed", "tasks_failed", "Those of them that have failed"),
-        ("busy_s", "tasks_busy_seconds", "How long they took together"),
+        ("ran", "tasks_ended", "Tasks and calls that have finished"),
+        ("failed", "tasks_failed", "Tasks and calls that have failed"),
+        ("busy_s", "tasks_busy_seconds", "Total running time of tasks and calls"),
     ):
         family = CounterMetricFamily(f"zray_{name}", text, labels=["Name"])
         sums: dict[str, float] = {}
@@ -256,17 +251,17 @@ def _functions(rows: list[dict[str, Any]]) -> Iterator[Metric]:
 
 
 def _machines(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
-    """Yield what machines use: by address, as several nodes of one machine say the same."""
-    known = {row["node_ip"]: row for row in nodes if row.get("memory_total_bytes")}
+    """Yield the hosts' usage, by address because nodes on one host report the same values."""
+    by_address = {row["node_ip"]: row for row in nodes if row.get("memory_total_bytes")}
     for column, name, text in (
         ("memory_used_bytes", "node_mem_used", "Bytes of memory in use"),
         ("memory_total_bytes", "node_mem_total", "Bytes of memory"),
         ("cpu_count", "node_cpu_count", "CPUs"),
     ):
-        values = {(address,): float(row[column]) for address, row in known.items()}
+        values = {(address,): float(row[column]) for address, row in by_address.items()}
         yield _gauge(name, text, ("ip",), values)
     family = CounterMetricFamily("zray_node_cpu_busy_seconds", "CPU time used", labels=["ip"])
-    for address, row in known.items():
+    for address, row in by_address.items():
         family.add_metric([address], row["cpu_busy_s"])
     yield family
 

@@ -1,19 +1,19 @@
 "use strict";
-// What the page shows. All text of users is set as text: nothing of theirs becomes markup.
+// The dashboard's front end. User data is always inserted as text, never as markup.
 
 // -- small helpers ------------------------------------------------------------------------------
 
 const $ = (id) => document.getElementById(id);
 
 function make(tag, attributes = {}, ...children) {
-  const made = document.createElement(tag);
+  const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
-    if (name === "style") Object.assign(made.style, value);
-    else if (value !== null && value !== undefined) made.setAttribute(name, value);
+    if (name === "style") Object.assign(element.style, value);
+    else if (value !== null && value !== undefined) element.setAttribute(name, value);
   }
   const shown = children.filter((child) => child !== null && child !== undefined);
-  made.append(...shown.map((child) => (child instanceof Node ? child : String(child))));
-  return made;
+  element.append(...shown.map((child) => (child instanceof Node ? child : String(child))));
+  return element;
 }
 
 function bytes(count) {
@@ -44,12 +44,12 @@ function duration(seconds) {
 const plural = (count, word) => `${amount(count)} ${word}${count === 1 ? "" : "s"}`;
 const percent = (share) => `${Math.round(100 * share)} %`;
 
-// -- what is shown ------------------------------------------------------------------------------
+// -- state --------------------------------------------------------------------------------------
 
-const KEPT_S = 125;
-const shown = { past: [] }; // The newest of each section.
-let spans = []; // [worker, function, began, seconds, how many, whether one raised]
-let ahead = 0; // This browser's clock less the node's, in seconds.
+const RETENTION_S = 125;
+const shown = { past: [] }; // The latest version of each section.
+let spans = []; // [worker, function, start, duration, number of runs, whether any raised]
+let clockOffset = 0; // This browser's clock minus the node's, in seconds.
 
 // -- colours: one for each function, none of them red --------------------------------------------
 
@@ -68,7 +68,7 @@ const system = matchMedia("(prefers-color-scheme: dark)");
 let theme = localStorage.getItem("theme") || "auto";
 const isDark = () => theme === "dark" || (theme === "auto" && system.matches);
 
-function dress() {
+function applyTheme() {
   document.documentElement.toggleAttribute("data-dark", isDark());
   $("theme").textContent = `Theme: ${theme}`;
   if (shown.nodes) showAll();
@@ -76,9 +76,9 @@ function dress() {
 $("theme").addEventListener("click", () => {
   theme = { auto: "light", light: "dark", dark: "auto" }[theme];
   localStorage.setItem("theme", theme);
-  dress();
+  applyTheme();
 });
-system.addEventListener("change", dress);
+system.addEventListener("change", applyTheme);
 
 // -- the task stream ----------------------------------------------------------------------------
 
@@ -86,29 +86,29 @@ const ROW = 19, AXIS = 22, LANES_MAX = 64, DELAY_S = 1.3;
 const canvas = $("canvas");
 let seconds = 30, pausedAt = 0, boxes = [], chosen = null;
 
-const current = () => Date.now() / 1000 - ahead;
-const now = () => pausedAt || current(); // Of the stream: the panels go on while it is paused.
+const current = () => Date.now() / 1000 - clockOffset;
+const now = () => pausedAt || current(); // The stream's time. Pausing does not stop the panels.
 const labelWidth = () => (canvas.clientWidth < 520 ? 84 : 128);
 
 function lanes() {
-  const hosts = new Map(shown.actors.rows.map((actor) => [actor.worker_id, actor.class_name]));
+  const actorClasses = new Map(shown.actors.rows.map((actor) => [actor.worker_id, actor.class_name]));
   const nodes = new Map(shown.nodes.rows.map((node) => [node.id, node.name || node.id]));
-  const found = new Map();
+  const byWorker = new Map();
   for (const worker of shown.workers.rows) {
-    const host = hosts.get(worker.id), pid = worker.pid || "…";
-    found.set(worker.id, {
+    const actorClass = actorClasses.get(worker.id), pid = worker.pid || "…";
+    byWorker.set(worker.id, {
       id: worker.id, node: nodes.get(worker.node) || worker.node,
-      label: host || labelWidth() > 100 ? `${host || "worker"} ${pid}` : String(pid),
-      words: host ? `${host}, worker ${pid}` : `worker ${pid}`,
+      label: actorClass || labelWidth() > 100 ? `${actorClass || "worker"} ${pid}` : String(pid),
+      description: actorClass ? `${actorClass}, worker ${pid}` : `worker ${pid}`,
     });
   }
   const begin = now() - DELAY_S - seconds;
-  for (const [worker, , began, took] of spans) {
-    if (!found.has(worker) && began + took > begin) {
-      found.set(worker, { id: worker, node: "", label: "ended" });
+  for (const [worker, , startedAt, elapsed] of spans) {
+    if (!byWorker.has(worker) && startedAt + elapsed > begin) {
+      byWorker.set(worker, { id: worker, node: "", label: "ended" });
     }
   }
-  const all = [...found.values()].sort((a, b) => (a.node + a.id < b.node + b.id ? -1 : 1));
+  const all = [...byWorker.values()].sort((a, b) => (a.node + a.id < b.node + b.id ? -1 : 1));
   return [all.slice(0, LANES_MAX), all.length + shown.workers.count - shown.workers.rows.length];
 }
 
@@ -136,20 +136,20 @@ function draw() {
     pen.fillStyle = paint("--faint");
     pen.fillRect(label, index * ROW + 1, width - label, ROW - 2);
     pen.fillStyle = paint("--soft");
-    pen.fillText(fitted(pen, lane.label, label - 8), 0, index * ROW + ROW / 2);
+    pen.fillText(truncate(pen, lane.label, label - 8), 0, index * ROW + ROW / 2);
   });
   boxes = [];
-  const box = (span, from, to, isOver) => {
+  const box = (span, from, to, isFinished) => {
     const index = at.get(span[0]);
     if (index === undefined || to < begin || from > end) return;
     const left = Math.max(label, x(from)), right = Math.min(width, x(to));
     const wide = Math.max(1, right - left - (right - left > 3 ? 0.6 : 0)), top = index * ROW + 1;
-    pen.globalAlpha = isOver ? 1 : 0.42;
+    pen.globalAlpha = isFinished ? 1 : 0.42;
     pen.fillStyle = colour(span[1]);
     pen.fillRect(left, top, wide, ROW - 2);
     pen.globalAlpha = 1;
     if (span[5]) notch(pen, paint, left, top, wide);
-    boxes.push({ left, right: left + Math.max(2, wide), index, span, isOver, lane: rows[index] });
+    boxes.push({ left, right: left + Math.max(2, wide), index, span, isFinished, lane: rows[index] });
   };
   for (const span of spans) box(span, span[2], span[2] + span[3], true);
   for (const [worker, name, since] of shown.running) {
@@ -159,19 +159,19 @@ function draw() {
   if (chosen) markChosen(pen, paint);
   const more = laneCount - rows.length, note = [];
   if (more > 0) note.push(`${plural(more, "more worker")} not shown`);
-  if (shown.left_out) note.push(`more ran than can be shown: these are the newest (totals are exact)`);
+  if (shown.left_out) note.push(`too many runs to draw: only the newest are shown (totals are exact)`);
   $("stream-note").hidden = !note.length;
   $("stream-note").textContent = note.join("; ");
 }
 
-function fitted(pen, text, width) {
+function truncate(pen, text, width) {
   if (pen.measureText(text).width <= width) return text;
   let end = text.length;
   while (end > 3 && pen.measureText(`${text.slice(0, end)}…`).width > width) end -= 1;
   return `${text.slice(0, end)}…`;
 }
 
-// A shape, not the colour alone: a band above, and a notch below it where there is room.
+// Marks an error by shape as well as colour: a band, plus a notch if the bar is wide enough.
 function notch(pen, paint, left, top, wide) {
   pen.fillStyle = paint("--bad");
   pen.fillRect(left, top, Math.max(2, wide), 4);
@@ -199,22 +199,22 @@ function axis(pen, paint, { begin, end, x, label, width, height }) {
 
 const clock = (time) => new Date(time * 1000).toLocaleTimeString("en-GB");
 
-function words({ span, isOver, lane }) {
-  const [, name, began, took, count, failed] = span;
+function describeRun({ span, isFinished, lane }) {
+  const [, name, startedAt, elapsed, count, failed] = span;
   const what = count > 1 ? `${name}, ${amount(count)} in a row` : name;
-  const state = isOver ? (failed ? "raised an error after" : "took") : "has run for";
-  const where = lane.node ? `${lane.words} on ${lane.node}` : "a worker that has ended";
-  return `${what}\n${state} ${duration(took)}, from ${clock(began)}\n${where}`;
+  const state = isFinished ? (failed ? "raised an error after" : "took") : "has run for";
+  const where = lane.node ? `${lane.description} on ${lane.node}` : "a worker that has ended";
+  return `${what}\n${state} ${duration(elapsed)}, from ${clock(startedAt)}\n${where}`;
 }
 
-function tip(found) {
+function tip(run) {
   const box = $("tip");
-  box.hidden = !found;
-  if (!found) return;
-  box.textContent = words(found);
-  const room = canvas.clientWidth, left = Math.max(found.left, labelWidth());
-  box.style.left = `${Math.max(15, Math.min(left + 20, room - box.offsetWidth))}px`;
-  box.style.top = `${(found.index + 1) * ROW + 5}px`;
+  box.hidden = !run;
+  if (!run) return;
+  box.textContent = describeRun(run);
+  const maxWidth = canvas.clientWidth, left = Math.max(run.left, labelWidth());
+  box.style.left = `${Math.max(15, Math.min(left + 20, maxWidth - box.offsetWidth))}px`;
+  box.style.top = `${(run.index + 1) * ROW + 5}px`;
 }
 
 canvas.addEventListener("pointermove", (event) => {
@@ -236,7 +236,7 @@ canvas.addEventListener("keydown", (event) => {
   draw();
 });
 
-// The run beside this one: the next of its row, or the nearest of the next row that has any.
+// Returns the adjacent run in the same row, or the nearest run in the next non-empty row.
 function next(from, [aside, down]) {
   let index = from.index + down;
   const rows = new Set(boxes.map((box) => box.index));
@@ -269,7 +269,7 @@ for (const button of document.querySelectorAll("[data-seconds]")) {
 $("pause").addEventListener("click", () => {
   pausedAt = pausedAt ? 0 : now();
   $("pause").setAttribute("aria-pressed", String(Boolean(pausedAt)));
-  $("pause").textContent = pausedAt ? "Go on" : "Pause";
+  $("pause").textContent = pausedAt ? "Resume" : "Pause";
   draw();
 });
 
@@ -284,18 +284,18 @@ function tick(time) {
 
 // -- panels -------------------------------------------------------------------------------------
 
-// Replaces what a panel has, unless somebody marks text there; what had the focus has it again.
-function fill(id, made, empty) {
-  const place = $(id), marked = getSelection();
-  if (!marked.isCollapsed && place.contains(marked.anchorNode)) return;
+// Replaces a panel's contents and restores its focus, unless the user has selected text in it.
+function fill(id, content, empty) {
+  const place = $(id), selection = getSelection();
+  if (!selection.isCollapsed && place.contains(selection.anchorNode)) return;
   const key = place.contains(document.activeElement) && document.activeElement.dataset.key;
   const top = place.scrollTop;
-  place.replaceChildren(...(made.length ? made : [make("p", { class: "empty" }, empty)]));
+  place.replaceChildren(...(content.length ? content : [make("p", { class: "empty" }, empty)]));
   place.scrollTop = top;
   if (key) [...place.querySelectorAll("[data-key]")].find((each) => each.dataset.key === key)?.focus();
 }
 
-// Columns are names; ">" begins one of numbers, "-" one that narrow windows leave out.
+// A column name starts with ">" if it is numeric, and with "-" if narrow windows hide it.
 function table(columns, rows) {
   const kinds = columns.map((column) =>
     [column.includes(">") ? "number" : "", column.includes("-") ? "less" : ""].join(" ").trim() || null);
@@ -315,10 +315,10 @@ function meter(share, text, paint) {
 const opened = new Set();
 function fold(key, summary, text) {
   const head = make("summary", { "data-key": key }, ...summary);
-  const made = make("details", {}, head, make("pre", {}, text));
-  made.open = opened.has(key);
-  made.addEventListener("toggle", () => (made.open ? opened.add(key) : opened.delete(key)));
-  return made;
+  const details = make("details", {}, head, make("pre", {}, text));
+  details.open = opened.has(key);
+  details.addEventListener("toggle", () => (details.open ? opened.add(key) : opened.delete(key)));
+  return details;
 }
 
 function state(name, good, bad) {
@@ -348,7 +348,7 @@ function showTiles() {
   const last = shown.past[shown.past.length - 1];
   if (!last) return;
   $("tiles").replaceChildren(
-    tile("Tasks and calls", "rate", last.rate === null ? "…" : amount(last.rate), "a second"),
+    tile("Tasks and calls", "rate", last.rate === null ? "…" : amount(last.rate), "per second"),
     tile("CPUs in use", "cpus", String(+last.cpus.toFixed(1)), `of ${last.cpus_total}`),
     tile("Waiting", "waiting", amount(last.waiting), last.waiting === 1 ? "task or call" : "tasks and calls"),
     tile("Object memory", "memory", bytes(last.memory), `of ${bytes(last.memory_total)}`),
@@ -359,12 +359,12 @@ function showTiles() {
 function showFunctions() {
   const { rows, count } = shown.functions;
   $("functions-hint").textContent = count > rows.length
-    ? `${rows.length} of ${amount(count)}, those that ran most` : "since the nodes began";
+    ? `${rows.length} of ${amount(count)}, the most frequently run` : "since the nodes started";
   const name = (row) => make("span", { title: row.name },
     make("span", { class: "swatch", style: { background: colour(row.name) } }), row.name);
   const columns = ["name", ">done", ">-running", ">waiting", ">failed", ">mean"];
-  const said = shown.uses.map((use) => make("li", {}, make("b", {}, use.name), ` ${use.text}`));
-  const uses = said.length ? [make("ul", { class: "said" }, ...said)] : [];
+  const usage = shown.uses.map((use) => make("li", {}, make("b", {}, use.name), ` ${use.text}`));
+  const uses = usage.length ? [make("ul", { class: "usage" }, ...usage)] : [];
   fill("functions", rows.length ? [...uses, table(columns, rows.map((row) => [
     name(row), amount(row.done), row.running ? amount(row.running) : "",
     row.waiting ? amount(row.waiting) : "",
@@ -380,12 +380,12 @@ function showWaiting() {
   ], row.steps.map((step) => {
     const indent = "  ".repeat(step.depth);
     return `${indent}${step.depth ? "→ " : ""}${step.what}\n${indent}    ${step.text}`;
-  }).join("\n"))), "Nothing waits for long.");
+  }).join("\n"))), "No task has been waiting for long.");
 }
 
 function showErrors() {
   const { rows, is_cut: isCut } = shown.errors;
-  $("errors-hint").textContent = isCut ? `the newest ${rows.length} kinds` : "alike ones together, the newest first";
+  $("errors-hint").textContent = isCut ? `the newest ${rows.length} kinds` : "grouped by kind, newest first";
   fill("errors", rows.map((row) => fold(`error ${row.kind} ${row.function} ${row.type} ${row.place}`, [
     make("b", {}, row.type),
     make("span", { title: row.message }, `${row.function ? `${row.function}: ` : ""}${row.message}`),
@@ -397,10 +397,10 @@ const ago = (time) => `${duration(Math.max(1, Math.round(current() - time)))} ag
 
 function showActors() {
   const { rows, states } = shown.actors;
-  const living = Object.entries(states).filter(([name]) => name !== "DEAD");
-  const count = living.reduce((sum, [, many]) => sum + many, 0);
+  const alive = Object.entries(states).filter(([name]) => name !== "DEAD");
+  const count = alive.reduce((sum, [, number]) => sum + number, 0);
   const cut = count > rows.length ? `; the first ${rows.length} are shown` : "";
-  $("actors-hint").textContent = living.map(([name, many]) => `${amount(many)} ${name}`).join(", ") + cut;
+  $("actors-hint").textContent = alive.map(([name, number]) => `${amount(number)} ${name}`).join(", ") + cut;
   fill("actors", rows.length ? [table(["class", "name", "state", ">-restarts", ">pid"], rows.map((row) => [
     row.class_name, row.name, state(row.state, ["ALIVE"], []), row.num_restarts || "", row.pid || "",
   ]))] : [], "No actors.");
@@ -408,8 +408,8 @@ function showActors() {
 
 function showNodes() {
   const nodes = shown.nodes.rows, workers = shown.workers.rows;
-  const living = nodes.filter((node) => node.state !== "DEAD");
-  $("nodes-hint").textContent = living.length > 200 || shown.workers.count > workers.length ? "the first 200 of each" : "";
+  const alive = nodes.filter((node) => node.state !== "DEAD");
+  $("nodes-hint").textContent = alive.length > 200 || shown.workers.count > workers.length ? "the first 200 of each" : "";
   const most = Math.max(1, ...workers.map((worker) => worker.memory || 0));
   fill("nodes", [
     table(["node", "state", "CPU", "memory"], nodes.slice(0, 200).map((node) => [
@@ -435,10 +435,10 @@ function showObjects() {
 }
 
 function showAll() {
-  const living = shown.nodes.rows.filter((node) => node.state !== "DEAD");
-  const cpus = living.reduce((sum, node) => sum + node.cpus, 0);
+  const alive = shown.nodes.rows.filter((node) => node.state !== "DEAD");
+  const cpus = alive.reduce((sum, node) => sum + node.cpus, 0);
   const problems = shown.problems;
-  $("where").textContent = `${plural(living.length, "node")} · ${plural(cpus, "CPU")} · ${
+  $("where").textContent = `${plural(alive.length, "node")} · ${plural(cpus, "CPU")} · ${
     plural(shown.workers.count, "worker")}`;
   $("notice").hidden = !problems.length;
   $("notice").textContent = problems.slice(0, 6).join("\n")
@@ -450,88 +450,88 @@ function showAll() {
   showActors();
   showNodes();
   showObjects();
-  $("foot").textContent = `Looking costs ${shown.cost_ms} ms a second, and nothing while nobody looks. `
-    + "Times are those of the node's clock.";
+  $("foot").textContent = `Polling takes ${shown.cost_ms} ms per second, and stops when no dashboard is open. `
+    + "Times are on the node's clock.";
   draw();
 }
 
 // -- the connection -----------------------------------------------------------------------------
 
-// The token stays in this tab, and is in no address that is asked for.
-const given = location.hash.slice(1);
-if (given) {
-  sessionStorage.setItem("token", given);
+// The token is kept in this tab, and never appears in a requested URL.
+const urlToken = location.hash.slice(1);
+if (urlToken) {
+  sessionStorage.setItem("token", urlToken);
   history.replaceState(null, "", location.pathname);
 }
-// A new address in the same tab differs behind the "#" alone: the browser loads nothing for that.
+// An address with a new token differs only in its fragment, so the browser would not reload.
 addEventListener("hashchange", () => location.reload());
 
-function say(text, kind) {
+function setStatus(text, kind) {
   if ($("link").textContent !== text) $("link").textContent = text;
   $("link").className = kind;
 }
 
-function took(message) {
+function onMessage(message) {
   if (message.lost) {
-    say("the node does not answer", "off");
+    setStatus("the node does not answer", "off");
     $("link").title = message.lost;
     return;
   }
   const { spans: newer, all_spans: all, past, ...sections } = message;
   Object.assign(shown, sections);
-  ahead = Date.now() / 1000 - message.at;
+  clockOffset = Date.now() / 1000 - message.at;
   if (all) [spans, shown.past] = [all, past];
   else {
     spans.push(...newer);
     shown.past = [...shown.past, ...past].filter((each) => each.at > message.at - 60);
   }
-  const oldest = message.at - KEPT_S;
+  const oldest = message.at - RETENTION_S;
   if (spans.length && spans[0][2] + spans[0][3] < oldest) {
-    // What a paused stream shows stays; what comes meanwhile must not pile up behind it.
+    // Keep the spans that a paused stream shows, but let later ones expire.
     spans = spans.filter((span) => span[2] + span[3] >= oldest || span[2] < pausedAt);
   }
-  say("live", "on");
+  setStatus("live", "on");
   $("link").title = "";
   showAll();
 }
 
 async function listen() {
   const headers = { authorization: `Bearer ${sessionStorage.getItem("token") || ""}` };
-  const answer = await fetch("/live", { headers });
-  if (answer.status === 401) {
-    say("not let in", "off");
+  const response = await fetch("/live", { headers });
+  if (response.status === 401) {
+    setStatus("not authorized", "off");
     $("notice").hidden = false;
     $("notice").textContent = "This tab has no token, or an old one. Run “zray-node dashboard” and open"
       + " the address that it prints.";
     return false;
   }
-  if (!answer.ok) {
-    say((await answer.text()).trim(), "off");
+  if (!response.ok) {
+    setStatus((await response.text()).trim(), "off");
     return true;
   }
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = ""; ;) {
     const { value, done } = await reader.read();
     if (done) return true;
     const parts = (rest + value).split("\n\n");
     rest = parts.pop();
-    for (const part of parts) took(JSON.parse(part.slice("data: ".length)));
+    for (const part of parts) onMessage(JSON.parse(part.slice("data: ".length)));
   }
 }
 
-async function stay() {
+async function stayConnected() {
   for (;;) {
-    const began = Date.now();
+    const startedAt = Date.now();
     try {
       if (!(await listen())) return;
-      if (Date.now() - began > 1000) say("connection lost, trying again", "off");
+      if (Date.now() - startedAt > 1000) setStatus("connection lost, trying again", "off");
     } catch {
-      say("connection lost, trying again", "off");
+      setStatus("connection lost, trying again", "off");
     }
     await new Promise((done) => setTimeout(done, 1000));
   }
 }
 
-dress();
+applyTheme();
 requestAnimationFrame(tick);
-stay();
+stayConnected();

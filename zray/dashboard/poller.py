@@ -1,8 +1,6 @@
-"""One round of questions to a node: all that the page shows.
+"""Queries a node for everything that the dashboard shows.
 
-What    Asker puts them over a connection of its own, which holds nothing and is no job. What
-        changes slowly, or costs more, is asked for in every fifth round.
-Never   changes anything; asks by itself.
+Expensive and slowly changing tables are queried only in every fifth round.
 """
 
 from __future__ import annotations
@@ -13,25 +11,21 @@ from zray.launch.admin_client import Observer
 from zray.protocol.events import newest
 
 ROWS_MAX = 200
-"""Of each list that the page shows."""
+"""The row limit of each table."""
 ERRORS_MAX = 50
 OBJECTS_MAX = 20
 EVENTS_MAX = 2000
-"""Of all nodes in one round: the newest."""
+"""The limit on the events of all nodes in one round. The newest are kept."""
 _SLOW_ROUNDS = 5
 _LIVE = [["state", "!=", "FINISHED"], ["state", "!=", "FAILED"]]
 _RUNNING = [["state", "=", "RUNNING"]]
 
 Found = dict[str, Any]
-"""Answers by question."""
+"""The results of a round, by query."""
 
 
 class Asker:
-    """The questions of one page.
-
-    Args:
-        directory: of the node that is asked about its cluster.
-    """
+    """Polls the node in ``directory`` about its cluster."""
 
     def __init__(self, directory: str) -> None:
         self.directory = directory
@@ -39,16 +33,11 @@ class Asker:
         self._rounds = 0
         self._marks: dict[str, int] = {}
         self._has_paused = True
-        """Nobody has looked at what is new: that not all of it is shown is no news."""
+        """Polling was paused, so skipped events are expected and are not reported."""
         self._slow: Found = {}
 
     def look(self) -> Found:
-        """Ask for everything.
-
-        Raises:
-            NodeStartError: no node runs there.
-            NodeDiedError: it has ended, or does not answer.
-        """
+        """Run one round of queries. Raise NodeStartError or NodeDiedError if the node is down."""
         status = self.ask("cluster_status")
         is_slow = self._rounds % _SLOW_ROUNDS == 0
         self._rounds += 1
@@ -70,40 +59,39 @@ class Asker:
             **self._slow,
         }
 
-    def why(self, identity: str) -> list[dict[str, Any]]:
-        """Return the steps from what waits to what it waits for."""
-        steps: list[dict[str, Any]] = self.ask("why", id=identity)["steps"]
+    def why(self, task_id: str) -> list[dict[str, Any]]:
+        steps: list[dict[str, Any]] = self.ask("why", id=task_id)["steps"]
         return steps
 
-    def _rows(self, of: str, *, limit: int = ROWS_MAX, **more: Any) -> Found:
-        found: Found = self.ask("state", of=of, limit=limit, at_once=True, **more)
-        return found
+    def _rows(self, table: str, *, limit: int = ROWS_MAX, **arguments: Any) -> Found:
+        result: Found = self.ask("state", of=table, limit=limit, at_once=True, **arguments)
+        return result
 
     def _workers(self) -> Found:
-        """Return the first workers, and how many there are."""
-        found = self._rows("workers")
-        found["count"] = len(found["rows"])
-        if found["is_truncated"]:
+        """Return the first workers, and the total number of workers."""
+        result = self._rows("workers")
+        result["count"] = len(result["rows"])
+        if result["is_truncated"]:
             counts = self.ask("summary", of="workers")["counts"]
-            found["count"] = sum(many for _state, many in counts)
-        return found
+            result["count"] = sum(count for _state, count in counts)
+        return result
 
     def _events(self, nodes: int) -> Found:
-        """Return the events since the last round, and how many are not among them."""
+        """Return the events since the last round, and the number of skipped events."""
         limit = max(1, EVENTS_MAX // max(1, nodes))
-        found = self.ask("events_since", marks=self._marks, limit=limit)
+        result = self.ask("events_since", marks=self._marks, limit=limit)
         events: dict[str, list[dict[str, Any]]] = {}
         left_out = 0
-        for node, its in found["nodes"].items():
-            events[node], more = newest(its, self._marks.get(node), limit)
+        for node, node_events in result["nodes"].items():
+            events[node], skipped = newest(node_events, self._marks.get(node), limit)
             if not self._has_paused:
-                left_out += more
-            self._marks[node] = its["next"]
+                left_out += skipped
+            self._marks[node] = node_events["next"]
         self._has_paused = False
         return {"by_node": events, "left_out": left_out}
 
     def ask(self, what: str, **arguments: Any) -> Any:
-        """Put one question; after an error the next one makes a new connection."""
+        """Run one query. After an error, the next query reconnects."""
         if self._observer is None:
             self._observer = Observer(self.directory)
         try:
@@ -113,7 +101,7 @@ class Asker:
             raise
 
     def close(self) -> None:
-        """Disconnect; what has come since is new when somebody asks again."""
+        """Disconnect. The next round resumes at the current event cursors."""
         if self._observer is not None:
             self._observer.close()
             self._observer = None

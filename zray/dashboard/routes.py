@@ -1,9 +1,4 @@
-"""What the page's process answers: files, the stream of what is new, /metrics.
-
-What    application() puts the guard before everything else. Files are read once: they are the same
-        for everybody, and have no data.
-Never   asks the node: subscribers.py and metrics.py do.
-"""
+"""The dashboard's HTTP routes: the static files, the event stream and /metrics."""
 
 from __future__ import annotations
 
@@ -30,20 +25,20 @@ FILES = {
 
 
 class _Guarded:
-    """Refuses what the guard refuses, before any route is looked for."""
+    """ASGI middleware that authorizes each request before routing."""
 
-    def __init__(self, app: ASGIApp, guard: Guard) -> None:
+    def __init__(self, app: ASGIApp, authorizer: Guard) -> None:
         self._app = app
-        self._guard = guard
+        self._guard = authorizer
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
             request = Request(scope)
-            # Not that of request.url: what the client says in Host is a part of that.
+            # request.url.path would depend on the client's Host header.
             path: str = scope["path"]
-            refusal = self._guard.refusal(request.method, path, request.headers.items())
-            if refusal is not None:
-                status, reason = refusal
+            rejection = self._guard.refusal(request.method, path, request.headers.items())
+            if rejection is not None:
+                status, reason = rejection
                 await _text(reason, status)(scope, receive, send)
                 return
         await self._app(scope, receive, send)
@@ -54,18 +49,16 @@ def _text(text: str, status: int) -> Response:
 
 
 def application(
-    guard: Guard, viewers: Viewers, metrics: Callable[[], tuple[bytes, str]]
+    authorizer: Guard, subscribers: Viewers, metrics: Callable[[], tuple[bytes, str]]
 ) -> ASGIApp:
-    """Return what uvicorn serves.
+    """Return the ASGI application.
 
     Args:
-        guard: says who may look.
-        viewers: all who do.
-        metrics: asks for the numbers; returns them as text, and its media type.
+        metrics: returns the Prometheus metrics as text, with its media type.
     """
-    folder = Path(__file__).parent
+    directory = Path(__file__).parent
     files = {
-        path: Response((folder / name).read_bytes(), media_type=kind, headers=HEADERS)
+        path: Response((directory / name).read_bytes(), media_type=kind, headers=HEADERS)
         for path, (name, kind) in FILES.items()
     }
 
@@ -73,10 +66,12 @@ def application(
         return files[request.url.path]
 
     async def live(_request: Request) -> Response:
-        if viewers.is_full:
-            return _text(f"{VIEWERS_MAX} look at this page already: close one, or wait", 503)
+        if subscribers.is_full:
+            return _text(
+                f"the dashboard already has {VIEWERS_MAX} viewers: close a tab, or wait", 503
+            )
         return StreamingResponse(
-            viewers.messages(), media_type="text/event-stream", headers=HEADERS
+            subscribers.messages(), media_type="text/event-stream", headers=HEADERS
         )
 
     async def measured(_request: Request) -> Response:
@@ -88,4 +83,4 @@ def application(
 
     routes = [Route(path, file) for path in FILES]
     routes += [Route("/live", live), Route("/metrics", measured)]
-    return _Guarded(Starlette(routes=routes), guard)
+    return _Guarded(Starlette(routes=routes), authorizer)

@@ -1,8 +1,7 @@
-"""The page's process: its port, its certificate, its token.
+"""Runs the dashboard's HTTP server.
 
-What    serve() opens the port, prints the address, and serves until SIGTERM or Ctrl-C. The token
-        lies in the node's folder, which is its user's alone, and stays the same for as long.
-Never   listens where others reach it without a certificate.
+The server listens on a non-loopback address only with a TLS certificate. Its token is stored in the
+node's private directory, and stays valid as long as that directory exists.
 """
 
 from __future__ import annotations
@@ -41,23 +40,22 @@ def serve(
     host: str,
     certificate: str | None,
     key: str | None,
-    tell: Callable[[str], None],
-    opens: bool = False,
+    on_listening: Callable[[str], None],
+    open_browser: bool = False,
 ) -> None:
-    """Serve the page of the node in ``directory``.
+    """Serve the dashboard of the node in ``directory`` until SIGTERM or Ctrl-C.
 
     Args:
-        directory: of the node.
-        port: None: 6390, or a free one where that is taken.
-        host: a name or an address of this machine.
-        certificate: a file, for others than this machine's users.
-        key: that of the certificate.
-        tell: called with the address, when it answers.
-        opens: show it in this machine's browser.
+        port: the port. None selects 6390, or a free port if that one is taken.
+        host: a name or address of this host.
+        certificate: the TLS certificate file, which a non-loopback host requires.
+        key: the certificate's private key file.
+        on_listening: called with the URL once the port is open.
+        open_browser: whether to open the URL in a local browser.
 
     Raises:
-        OptionError: others could reach it unencrypted, or the certificate can't be used.
-        ClusterError: it can't listen there.
+        OptionError: other hosts could connect without TLS, or the certificate is unusable.
+        ClusterError: the port cannot be opened.
     """
     is_local = is_loopback(host)
     if not is_local and not (certificate and key):
@@ -67,41 +65,38 @@ def serve(
     if not is_local:
         names += [os.uname().nodename, socket.getfqdn()]
         names += ["*"] if host in _EVERYWHERE else []
-    viewers, metrics = Viewers(Asker(directory)), partial(measured, directory, Growing())
-    app = application(Guard(token, names, tuple(FILES)), viewers, metrics)
+    subscribers, metrics = Viewers(Asker(directory)), partial(measured, directory, Growing())
+    app = application(Guard(token, names, tuple(FILES)), subscribers, metrics)
     config = _config(app, certificate, key)
     listener = _listen(host, port)
-    shown = os.uname().nodename if host in _EVERYWHERE else host
-    shown = f"[{shown}]" if ":" in shown else shown
+    url_host = os.uname().nodename if host in _EVERYWHERE else host
+    url_host = f"[{url_host}]" if ":" in url_host else url_host
     scheme = "https" if certificate else "http"
-    address = f"{scheme}://{shown}:{listener.getsockname()[1]}/#{token}"
-    tell(address)
-    if opens:
+    address = f"{scheme}://{url_host}:{listener.getsockname()[1]}/#{token}"
+    on_listening(address)
+    if open_browser:
         webbrowser.open(address)
-    with contextlib.suppress(KeyboardInterrupt):  # It has ended in good order by then.
-        _Server(config, viewers).run(sockets=[listener])
+    with contextlib.suppress(KeyboardInterrupt):  # The server has already shut down cleanly.
+        _Server(config, subscribers).run(sockets=[listener])
 
 
 class _Server(uvicorn.Server):
-    """It ends at once although a browser is open, and says nothing of that."""
+    """A server that shuts down promptly and quietly, even with a browser connected."""
 
-    def __init__(self, config: uvicorn.Config, viewers: Viewers) -> None:
+    def __init__(self, config: uvicorn.Config, subscribers: Viewers) -> None:
         super().__init__(config)
-        self._viewers = viewers
+        self._viewers = subscribers
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """Close all connections, those of viewers too."""
+        """End the event streams, then close all connections."""
         self._viewers.end()
         await super().shutdown(sockets)
 
 
 def _config(app: Any, certificate: str | None, key: str | None) -> uvicorn.Config:
-    """Return how to serve, with a certificate that was read.
-
-    Raises OptionError where it can't be used.
-    """
+    """Return the loaded uvicorn configuration. Raise OptionError for an unusable certificate."""
     if key and not certificate:
-        raise errors.OptionError("--key is that of a --certificate: give both", option="key")
+        raise errors.OptionError("--key needs a --certificate: give both", option="key")
     logging.basicConfig(format="%(asctime)s %(message)s")
     config = uvicorn.Config(
         app,
@@ -119,15 +114,15 @@ def _config(app: Any, certificate: str | None, key: str | None) -> uvicorn.Confi
         config.load()
     except OSError as error:
         raise errors.OptionError(
-            f"--certificate {certificate} with --key {key} can't be used: {error}. Both are files"
-            " in the format PEM",
+            f"--certificate {certificate} with --key {key} can't be used: {error}. Both"
+            " must be PEM files",
             option="certificate",
         ) from None
     return config
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether only this machine reaches a name or an address."""
+    """Return whether ``host`` is a loopback address or "localhost"."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -135,38 +130,38 @@ def is_loopback(host: str) -> bool:
 
 
 def _unencrypted(host: str, port: int) -> str:
-    there = os.uname().nodename
+    hostname = os.uname().nodename
     return (
-        f"others reach {host}, and would read names and tracebacks on the way: give --certificate"
-        f" and --key, or leave --host away and come through a tunnel:\n"
-        f"  ssh -L {port}:127.0.0.1:{port} {there}\n"
+        f"other machines can reach {host}, and names and tracebacks would travel unencrypted: give"
+        f" --certificate and --key, or omit --host and use a tunnel:\n"
+        f"  ssh -L {port}:127.0.0.1:{port} {hostname}\n"
         f"  kubectl port-forward POD {port}:{port}"
     )
 
 
 def _listen(host: str, port: int | None) -> socket.socket:
-    """Return a socket that listens; where no port is asked for, any that is free will do."""
+    """Return a listening socket. Without a port, fall back from the default to a free one."""
     if port is not None and not 0 <= port < 1 << 16:
         raise errors.OptionError(f"--port {port}: ports are numbers up to 65535", option="port")
     reason = ""
-    for wanted in (PORT, 0) if port is None else (port,):
+    for candidate in (PORT, 0) if port is None else (port,):
         try:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            return socket.create_server((host, wanted), family=family, backlog=64)
+            return socket.create_server((host, candidate), family=family, backlog=64)
         except OSError as error:
             reason = error.strerror or str(error)
     raise errors.ClusterError(
-        f"the page can't listen at {host}:{port}: {reason}; choose another --port, or leave it"
-        " away for one that is free"
+        f"the dashboard can't listen at {host}:{port}: {reason}; choose another --port, or"
+        " omit it to get a free one"
     )
 
 
 def token_of(directory: str) -> str:
-    """Return the token of a node's page, made when it is asked for first."""
+    """Return the token of a node's dashboard, creating it on first use."""
     path = os.path.join(directory, TOKEN_FILE)
     with open(os.open(path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600), "r+") as file:
-        # Another page may be writing it, and an empty one would let everybody in: that is what a
-        # full disk leaves.
+        # Another dashboard may be writing the file. A full disk can leave it empty, and an empty
+        # token would admit every request.
         fcntl.flock(file, fcntl.LOCK_EX)
         token = file.read().strip()
         if not token:

@@ -1,8 +1,7 @@
-"""What ran where, for the task stream.
+"""The task runs of the last two minutes, for the dashboard's task stream.
 
-What    Spans keeps the last two minutes of what workers have run, by the clock of the node that was
-        asked; a span is [worker, function, began, seconds, how many, whether one raised].
-Never   keeps more than SPANS_MAX: the oldest go.
+A span is [worker, function, start, duration, number of runs, whether any raised]. Its times are on
+the clock of the queried node.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ _STARTED_AT, _DURATION_S = 2, 3
 
 
 class Spans:
-    """The spans of all workers, in the order in which they were told."""
+    """The spans of all workers, in order of arrival."""
 
     def __init__(self) -> None:
         self.kept: deque[Span] = deque(maxlen=SPANS_MAX)
@@ -28,11 +27,11 @@ class Spans:
     def took(
         self, events: Mapping[str, Iterable[dict[str, Any]]], ahead_s: Mapping[str, float]
     ) -> list[Span]:
-        """Take the new events of each node; returns their spans.
+        """Add the spans of new events, and return them.
 
         Args:
-            events: by node.
-            ahead_s: how far the clocks of nodes are ahead of the one that was asked.
+            events: the events, by node.
+            ahead_s: the offset of each node's clock from that of the queried node.
         """
         new = [
             _span(row["fields"], ahead_s.get(node, 0.0))
@@ -45,13 +44,12 @@ class Spans:
         return new
 
     def forget(self, now: float) -> None:
-        """Drop what has ended too long ago to be shown."""
         while self.kept and self.kept[0][_STARTED_AT] + self.kept[0][_DURATION_S] < now - KEPT_S:
             self.kept.popleft()
 
 
 def _is_whole(fields: Mapping[str, Any]) -> bool:
-    """Whether an event has what a span is made of: workers pack these themselves."""
+    """Return whether an event has all fields of a span. Workers pack these unchecked."""
     numbers = (fields.get("started_at"), fields.get("duration_s"), fields.get("count"))
     return (
         all(isinstance(each, int | float) for each in numbers)

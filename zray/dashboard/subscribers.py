@@ -1,9 +1,8 @@
-"""One round of questions a second for all who look, and none while nobody does.
+"""Polls the node once a second while browsers are connected, and broadcasts the updates.
 
-What    Viewers has a queue for each. Who has read all gets what has changed; who reads too slowly
-        misses messages, and gets all of it again. A node that does not answer is told of within
-        three seconds, and asked again until it does.
-Never   lets one viewer wait for another.
+Each subscriber has its own bounded queue, so a slow one never delays the others. It normally
+receives only the changed sections, and a full snapshot after it has missed a message. An
+unresponsive node is reported within three seconds, and polled until it answers again.
 """
 
 from __future__ import annotations
@@ -21,23 +20,23 @@ from .view_model import Picture
 VIEWERS_MAX = 32
 ROUND_S = 1.0
 SILENT_S = 2.0
-"""A node that has not answered for so long is said to be silent, in the message after it."""
+"""The time without a reply after which the node is reported as unresponsive."""
 _QUEUE_LEN = 4
 _SHARE = 0.1
-"""Of its time that the page spends asking, at most."""
+"""The largest fraction of its time that the dashboard spends on queries."""
 REST_S_MAX = 3.0
-"""A round is also long where a node stood still: then the next one is to come soon."""
+"""The limit on the pause between rounds, because a stalled node also makes a round slow."""
 
 
 class Source(Protocol):
-    """What is asked: Asker, or what stands for it in a test."""
+    """The interface of Poller, which tests replace."""
 
     def look(self) -> dict[str, Any]:
-        """Return the answers of one round."""
+        """Return the results of one round of queries."""
         ...
 
-    def why(self, identity: str) -> list[dict[str, Any]]:
-        """Return why something waits."""
+    def why(self, task_id: str) -> list[dict[str, Any]]:
+        """Return the reasons why a task waits."""
         ...
 
     def close(self) -> None:
@@ -49,15 +48,15 @@ class _Viewer:
     def __init__(self) -> None:
         self.queue: asyncio.Queue[bytes] = asyncio.Queue(_QUEUE_LEN)
         self.is_behind = True
-        """It is to get all sections with the next message."""
+        """The next message must be a full snapshot."""
 
 
 class Viewers:
-    """All who look at one page.
+    """The browsers that are connected to one dashboard.
 
     Args:
-        source: what is asked, in a thread.
-        clock: seconds since 1970.
+        source: the blocking source of data, which is called in a thread.
+        clock: returns the Unix time.
     """
 
     def __init__(self, source: Source, clock: Callable[[], float] = time.time) -> None:
@@ -70,47 +69,46 @@ class Viewers:
 
     @property
     def is_full(self) -> bool:
-        """Whether nobody else can look."""
         return len(self._viewers) >= VIEWERS_MAX
 
     async def messages(self) -> AsyncIterator[bytes]:
-        """Yield server-sent events as long as somebody reads them."""
-        viewer = _Viewer()
-        self._viewers.add(viewer)
+        """Subscribe, and yield server-sent events until the consumer stops."""
+        subscriber = _Viewer()
+        self._viewers.add(subscriber)
         if self._looking is None:
             self._looking = asyncio.create_task(self._look())
         try:
-            while message := await viewer.queue.get():
+            while message := await subscriber.queue.get():
                 yield message
         finally:
-            self._viewers.discard(viewer)
+            self._viewers.discard(subscriber)
 
     def end(self) -> None:
-        """End the messages of all who look: the page is served no more."""
-        for viewer in self._viewers:
-            if viewer.queue.full():
-                viewer.queue.get_nowait()
-            viewer.queue.put_nowait(b"")
+        """End all event streams, because the server is shutting down."""
+        for subscriber in self._viewers:
+            if subscriber.queue.full():
+                subscriber.queue.get_nowait()
+            subscriber.queue.put_nowait(b"")
 
     async def _look(self) -> None:
-        """Ask and tell until nobody looks any more."""
+        """Poll and broadcast until no subscriber is left."""
         try:
             while self._viewers:
-                began = time.monotonic()
+                started_at = time.monotonic()
                 await self._round()
-                took_s = time.monotonic() - began
-                rest_s = min(took_s / _SHARE - took_s, REST_S_MAX)
-                await asyncio.sleep(max(ROUND_S - took_s, rest_s))
+                took_s = time.monotonic() - started_at
+                pause_s = min(took_s / _SHARE - took_s, REST_S_MAX)
+                await asyncio.sleep(max(ROUND_S - took_s, pause_s))
         finally:
             self._looking = None
             await asyncio.to_thread(self._source.close)
 
     async def _round(self) -> None:
-        asking = asyncio.create_task(asyncio.to_thread(self._ask))
-        while not (await asyncio.wait({asking}, timeout=SILENT_S))[0]:
+        polling = asyncio.create_task(asyncio.to_thread(self._ask))
+        while not (await asyncio.wait({polling}, timeout=SILENT_S))[0]:
             self._tell({"lost": f"the node has not answered for {SILENT_S:g} s"})
         try:
-            sections, spans, cost_ms = asking.result()
+            sections, spans, cost_ms = polling.result()
         except errors.ZrayError as error:
             self._tell({"lost": str(error)})
             return
@@ -120,42 +118,43 @@ class Viewers:
             if self._sections.get(name) != section
         }
         self._sections = sections
-        past = list(self._picture.past)
-        about = {"at": self._clock(), "cost_ms": cost_ms}
+        history = list(self._picture.past)
+        metadata = {"at": self._clock(), "cost_ms": cost_ms}
         self._tell(
-            {**about, **changed, "spans": spans, "past": past[-1:]},
+            {**metadata, **changed, "spans": spans, "past": history[-1:]},
             lambda: {
-                **about,
+                **metadata,
                 **sections,
                 "all_spans": list(self._picture.spans.kept),
-                "past": past,
+                "past": history,
             },
         )
 
     def _ask(self) -> tuple[dict[str, Any], list[Any], float]:
-        began = time.perf_counter()
-        picture, now = self._picture, self._clock()
-        found = self._source.look()
-        for name, identity in picture.wonders(found, now):
+        started_at = time.perf_counter()
+        model, now = self._picture, self._clock()
+        results = self._source.look()
+        for name, task_id in model.wonders(results, now):
             try:
-                picture.explained(name, self._source.why(identity), now)
+                model.explained(name, self._source.why(task_id), now)
             except errors.UserError:
-                picture.explained(name, [], now)  # It has begun or ended meanwhile.
-        sections, spans = picture.sections(found, now)
-        return sections, spans, round(1000 * (time.perf_counter() - began), 1)
+                # The task has started or finished in the meantime.
+                model.explained(name, [], now)
+        sections, spans = model.sections(results, now)
+        return sections, spans, round(1000 * (time.perf_counter() - started_at), 1)
 
-    def _tell(self, message: Any, whole: Callable[[], Any] | None = None) -> None:
-        """Queue a message for all; who has missed one gets the whole where there is one."""
+    def _tell(self, message: Any, snapshot: Callable[[], Any] | None = None) -> None:
+        """Queue a message for all subscribers, or the snapshot for those that have missed one."""
         packed: dict[bool, bytes] = {}
-        for viewer in self._viewers:
-            if viewer.queue.full():
-                viewer.is_behind = True
+        for subscriber in self._viewers:
+            if subscriber.queue.full():
+                subscriber.is_behind = True
                 continue
-            is_whole = viewer.is_behind and whole is not None
-            if is_whole not in packed:
-                packed[is_whole] = _event(whole() if is_whole and whole else message)
-            viewer.queue.put_nowait(packed[is_whole])
-            viewer.is_behind = viewer.is_behind and not is_whole
+            use_snapshot = subscriber.is_behind and snapshot is not None
+            if use_snapshot not in packed:
+                packed[use_snapshot] = _event(snapshot() if use_snapshot and snapshot else message)
+            subscriber.queue.put_nowait(packed[use_snapshot])
+            subscriber.is_behind = subscriber.is_behind and not use_snapshot
 
 
 def _event(message: Any) -> bytes:

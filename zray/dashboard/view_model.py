@@ -1,9 +1,7 @@
-"""What the page shows, from what the node has said.
+"""Turns the results of each polling round into the sections that the dashboard shows.
 
-What    Picture takes the answers of each round, and gives sections: plain data that the page's
-        script draws as it is. Shares of CPUs and rates come from two rounds, since what a node
-        says only grows.
-Never   asks, or reads a clock: times are arguments, in seconds since 1970.
+A section is plain data that page.js draws as it is. Nodes report cumulative counters, so CPU usage
+and rates are differences between rounds. All times are arguments, in Unix time.
 """
 
 from __future__ import annotations
@@ -20,9 +18,9 @@ FUNCTIONS_MAX = 200
 USES_MAX = 5
 WAITING_MAX = 12
 PAST_LEN = 60
-"""Rounds that the small curves show."""
+"""The number of rounds that the sparklines show."""
 WAITS_S = 2.0
-"""Who waits for less is not shown with a reason."""
+"""A reason is shown only for tasks that have waited this long."""
 _WHYS_A_ROUND = 2
 _WHY_AGAIN_S = 5.0
 _LATELY_S = 60.0
@@ -32,52 +30,52 @@ Section = dict[str, Any]
 
 
 class Picture:
-    """What one page shows."""
+    """The state of one dashboard."""
 
     def __init__(self) -> None:
         self.spans = Spans()
         self.past: deque[Section] = deque(maxlen=PAST_LEN)
-        """The numbers of each round."""
+        """The summary statistics of each recent round."""
         self._sums: deque[tuple[float, int, int]] = deque(maxlen=PAST_LEN)
-        """(when, how many runs, how many errors there had been)."""
+        """(time, total runs, total errors) for each recent round."""
         self._cpu: dict[str, tuple[float, float]] = {}
-        """(when, CPU seconds) of workers and nodes, as they were last."""
+        """The last (time, CPU seconds) of each worker and node."""
         self._waits: dict[str, float] = {}
-        """Since when something of a function waits, where nobody else says so."""
+        """The time at which each function was first seen waiting, for tasks without a timestamp."""
         self._whys: dict[str, tuple[float, list[Section]]] = {}
 
-    # -- what waits --------------------------------------------------------------------------------
+    # -- waiting tasks ---------------------------------------------------------------------------
 
-    def waiting(self, found: Found, now: float) -> list[Section]:
-        """Return functions of which tasks or calls wait: who has waited for longest first."""
+    def waiting(self, results: Found, now: float) -> list[Section]:
+        """Return the functions with waiting tasks or calls, the longest wait first."""
         groups: dict[str, Section] = {}
-        live = found["live"]
-        for (group, many), (since_ms, identity) in zip(live["counts"], live["oldest"], strict=True):
+        live = results["live"]
+        for (group, count), (since_ms, task_id) in zip(live["counts"], live["oldest"], strict=True):
             name, _kind, state = group
             if state == "RUNNING":
                 continue
             since = since_ms / 1000 if since_ms else self._waits.get(name, now)
             known = groups.get(name)
             if known is None:
-                groups[name] = {"name": name, "count": many, "since": since, "id": identity}
+                groups[name] = {"name": name, "count": count, "since": since, "id": task_id}
             else:
-                known["count"] += many
+                known["count"] += count
                 if since < known["since"]:
-                    known.update(since=since, id=identity)
+                    known.update(since=since, id=task_id)
         self._waits = {name: group["since"] for name, group in groups.items()}
         return sorted(groups.values(), key=lambda group: group["since"])
 
-    def wonders(self, found: Found, now: float) -> list[tuple[str, str]]:
-        """Return (function, id) of the tasks whose reason is to be asked for now."""
+    def wonders(self, results: Found, now: float) -> list[tuple[str, str]]:
+        """Return (function, task id) for the tasks whose reason should be queried now."""
         self._forget(now)
-        waiting = [each for each in self.waiting(found, now) if now - each["since"] >= WAITS_S]
+        waiting = [each for each in self.waiting(results, now) if now - each["since"] >= WAITS_S]
         names = [(each["name"], each["id"]) for each in waiting[:WAITING_MAX] if each["id"]]
         self._whys = {name: self._whys[name] for name, _id in names if name in self._whys}
         stale = [each for each in names if now - self._asked_at(each[0]) >= _WHY_AGAIN_S]
         return sorted(stale, key=lambda each: self._asked_at(each[0]))[:_WHYS_A_ROUND]
 
     def _forget(self, now: float) -> None:
-        """Drop what is older than a minute: nobody may have looked since."""
+        """Drop the history that is older than a minute, since polling may have been paused."""
         while self._sums and self._sums[0][0] < now - _LATELY_S:
             self._sums.popleft()
         while self.past and self.past[0]["at"] < now - _LATELY_S:
@@ -89,7 +87,6 @@ class Picture:
         return self._whys[name][0] if name in self._whys else 0.0
 
     def explained(self, name: str, steps: list[Section], now: float) -> None:
-        """The reason has come."""
         self._whys[name] = (now, steps)
 
     def _reasons(self, waiting: Iterable[Section]) -> list[Section]:
@@ -97,7 +94,7 @@ class Picture:
         for group in waiting:
             if group["name"] in self._whys and len(rows) < WAITING_MAX:
                 _at, steps = self._whys[group["name"]]
-                shown = [
+                step_rows = [
                     {
                         "depth": step["depth"],
                         "what": " ".join(
@@ -107,54 +104,53 @@ class Picture:
                     }
                     for step in steps
                 ]
-                rows.append({**group, "because": _reason(steps), "steps": shown})
+                rows.append({**group, "because": _reason(steps), "steps": step_rows})
         return rows
 
-    # -- all of it ---------------------------------------------------------------------------------
+    # -- sections --------------------------------------------------------------------------------
 
-    def sections(self, found: Found, now: float) -> tuple[dict[str, Any], list[Any]]:
-        """Return what the page shows now, by section, and the spans that are new."""
-        nodes = found["status"]["nodes"]
+    def sections(self, results: Found, now: float) -> tuple[dict[str, Any], list[Any]]:
+        """Return the current sections by name, and the new spans."""
+        nodes = results["status"]["nodes"]
         ahead_s = {row["node_id"]: row.get("clock_ahead_s") or 0.0 for row in nodes}
         self._forget(now)
-        new = self.spans.took(found["events"]["by_node"], ahead_s)
+        new = self.spans.took(results["events"]["by_node"], ahead_s)
         self.spans.forget(now)
-        waiting = self.waiting(found, now)
-        functions = _functions(found)
+        waiting = self.waiting(results, now)
+        functions = _functions(results)
         sections = {
-            "nodes": self._nodes(found["status"], now),
-            "workers": self._workers(found["workers"], now),
+            "nodes": self._nodes(results["status"], now),
+            "workers": self._workers(results["workers"], now),
             "functions": {"rows": functions[:FUNCTIONS_MAX], "count": len(functions)},
-            "uses": _uses(found["status"]),
+            "uses": _uses(results["status"]),
             "waiting": self._reasons(waiting),
             "running": [
                 [row["worker_id"], row["name"], row["since_ms"] / 1000]
-                for row in found["running"]["rows"]
+                for row in results["running"]["rows"]
                 if row["since_ms"]
             ],
             "errors": {
-                "rows": found["errors"]["rows"],
-                "is_cut": found["errors"]["is_truncated"],
+                "rows": results["errors"]["rows"],
+                "is_cut": results["errors"]["is_truncated"],
             },
-            "actors": _actors(found),
+            "actors": _actors(results),
             "objects": {
-                "rows": found["objects"]["rows"],
-                "is_cut": found["objects"]["is_truncated"],
+                "rows": results["objects"]["rows"],
+                "is_cut": results["objects"]["is_truncated"],
             },
-            "problems": found["status"]["problems"],
-            "left_out": found["events"]["left_out"],
+            "problems": results["status"]["problems"],
+            "left_out": results["events"]["left_out"],
         }
-        self._note(found, sections, waiting, now)
+        self._note(results, sections, waiting, now)
         return sections, new
 
     def _note(
-        self, found: Found, sections: dict[str, Any], waiting: list[Section], now: float
+        self, results: Found, sections: dict[str, Any], waiting: list[Section], now: float
     ) -> None:
-        """Add the numbers of this round to those of the last minute."""
-        ran = sum(row["ran"] for row in found["functions"]["rows"])
-        failed = sum(many for _group, many in found["error_counts"])
+        ran = sum(row["ran"] for row in results["functions"]["rows"])
+        failed = sum(count for _group, count in results["error_counts"])
         self._sums.append((now, ran, failed))
-        # Workers tell of calls every half second: one round alone would go up and down with that.
+        # Workers report every half second, so the rate over a single round would oscillate.
         at, before, _failed = self._sums[max(0, len(self._sums) - 3)]
         nodes = sections["nodes"]
         self.past.append(
@@ -166,21 +162,21 @@ class Picture:
                 "waiting": sum(group["count"] for group in waiting),
                 "memory": sum(node["store_used"] for node in nodes["rows"]),
                 "memory_total": sum(node["store_total"] for node in nodes["rows"]),
-                "errors": self._lately(found["errors"]["rows"], now),
+                "errors": self._lately(results["errors"]["rows"], now),
             }
         )
 
     def _lately(self, errors: list[Section], now: float) -> int:
-        """Return how many errors there were in the last minute, as far as rounds have seen."""
+        """Return the approximate number of errors in the last minute."""
         first_at, _ran, before = self._sums[0]
         if now - first_at >= _LATELY_S * 0.9:
             _at, _ran, failed = self._sums[-1]
             return max(0, failed - before)
-        # Nobody had looked a minute ago: a kind that is older than that counts from then on.
+        # The history is shorter than a minute, so count all errors of each recently seen kind.
         return sum(row["count"] for row in errors if now - row["last_time_ms"] / 1000 < _LATELY_S)
 
     def _share(self, key: str, cpu_s: float | None, now: float) -> float | None:
-        """Return how many CPUs something has used since the last round; None: not known yet."""
+        """Return the CPUs that a worker or node has used since the last round, or None."""
         if cpu_s is None:
             return None
         at, before = self._cpu.get(key, (now, cpu_s))
@@ -222,54 +218,56 @@ class Picture:
             }
             for row in workers["rows"]
         ]
-        there = {row["id"] for row in rows}
+        current_ids = {row["id"] for row in rows}
         self._cpu = {
             key: value
             for key, value in self._cpu.items()
-            if key in there or key.endswith("00000000")  # Of a node.
+            if key in current_ids or key.endswith("00000000")  # This is a node's id.
         }
         return {"rows": rows, "count": workers["count"]}
 
 
 def _reason(steps: list[Section]) -> str:
-    """Return why something waits in one line: what it says itself, or what that comes down to."""
+    """Return a one-line summary of the reason why a task waits."""
     if not steps:
-        return "it has begun meanwhile"
+        return "it has started in the meantime"
     if Why(steps).is_deadlock:
-        return "a deadlock: what it waits for waits for it"
+        return "a deadlock: it waits for something that waits for it"
     text = str(steps[0]["text"])
-    where, _colon, why = text.partition(": ")
-    return why if why and where.startswith(("queued at node", "its caller waits")) else text
+    location, _colon, cause = text.partition(": ")
+    return cause if cause and location.startswith(("queued at node", "its caller waits")) else text
 
 
-def _functions(found: Found) -> list[Section]:
-    """Return a row for each function that has run, runs or waits: those with the most first."""
+def _functions(results: Found) -> list[Section]:
+    """Return a row for each finished, running or waiting function, the busiest first."""
     rows: dict[str, Section] = {}
 
     def row_of(name: str) -> Section:
         empty = {"done": 0, "running": 0, "waiting": 0, "failed": 0, "busy_s": 0.0}
         return rows.setdefault(name, {"name": name, **empty})
 
-    for function in found["functions"]["rows"]:
+    for function in results["functions"]["rows"]:
         row = row_of(function["name"])
         row["done"] += function["ran"]
         row["failed"] += function["failed"]
         row["busy_s"] = round(row["busy_s"] + function["busy_s"], 6)
-    for (name, _kind, state), many in found["live"]["counts"]:
-        row_of(name)["running" if state == "RUNNING" else "waiting"] += many
+    for (name, _kind, state), count in results["live"]["counts"]:
+        row_of(name)["running" if state == "RUNNING" else "waiting"] += count
     return sorted(rows.values(), key=lambda row: -(row["done"] + row["running"] + row["waiting"]))
 
 
 def _uses(status: Found) -> list[Section]:
-    """Return what uses more than it asks for on any node, once each."""
-    said = [use for of in status["status_of"].values() for use in of.get("uses", ())]
-    return list({use["name"]: use for use in said}.values())[:USES_MAX]
+    """Return the functions that use more resources than they request, without duplicates."""
+    reported = [
+        use for node_status in status["status_of"].values() for use in node_status.get("uses", ())
+    ]
+    return list({use["name"]: use for use in reported}.values())[:USES_MAX]
 
 
-def _actors(found: Found) -> Section:
+def _actors(results: Found) -> Section:
     columns = ("actor_id", "class_name", "name", "state", "pid", "worker_id", "num_restarts")
     states: dict[str, int] = {}
-    for (_class, state), many in found["actor_counts"]:
-        states[state] = states.get(state, 0) + many
-    rows = [{name: row.get(name) for name in columns} for row in found["actors"]["rows"]]
+    for (_class, state), count in results["actor_counts"]:
+        states[state] = states.get(state, 0) + count
+    rows = [{name: row.get(name) for name in columns} for row in results["actors"]["rows"]]
     return {"rows": rows, "states": states}

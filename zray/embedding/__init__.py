@@ -1,13 +1,12 @@
-"""zray inside a program that has a loop of its own.
+"""Runs zray inside a program that has its own event loop.
 
-What    One descriptor to watch and one function to call when it is readable. The program keeps its
-        thread, its loop, its sockets and its signal handlers.
-Never   starts a Python thread, or blocks the loop.
+The program watches one descriptor and calls one function when it is readable. It keeps control of
+its thread, loop, sockets and signal handlers: zray starts no Python thread and does not block.
 
-Map (P = pure machine: events in, commands out; S = shell: sockets, files, processes)
+Files (P = pure state machine, S = does I/O):
 
-    embed.py       S  zray.embed(): a session that this process drives itself
-    embedded.py    S  what a loop watches and calls; with asyncio, what the loop calls by itself
-    serving.py     S  serve(): an object of the program as an actor
-    callbacks.py   P  what is to be called in process(): outcomes that somebody waits for
+    callbacks.py  P  The queue of callbacks that process() runs.
+    embed.py      S  zray.embed(), which starts a session without an I/O thread.
+    embedded.py   S  The descriptor and the process() function that the loop uses.
+    serving.py    S  Exposes an object of the program as an actor.
 """

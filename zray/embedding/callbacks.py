@@ -1,8 +1,4 @@
-"""What is to be called in process(): who waits for an outcome without a thread.
-
-What    Callbacks takes calls from any thread, as an asyncio loop does, and makes them one by one.
-Never   lets a callback that raises keep the others from being called.
-"""
+"""The queue of callbacks that Embedded.process() runs."""
 
 from __future__ import annotations
 
@@ -18,10 +14,12 @@ _log = logging.getLogger("zray")
 
 
 class Callbacks:
-    """Calls that wait for the next process().
+    """A thread-safe callback queue, like that of an asyncio loop.
+
+    A callback that raises is logged, and the others still run.
 
     Args:
-        wake: called (any thread) when there is something to call.
+        wake: called from any thread when a callback is queued.
     """
 
     def __init__(self, wake: Callable[[], None]) -> None:
@@ -29,12 +27,12 @@ class Callbacks:
         self._waiting: deque[tuple[Context, Callable[..., object], tuple[Any, ...]]] = deque()
         self._watched: list[tuple[Callable[[], bool], Callable[[], object]]] = []
         self.loop: asyncio.AbstractEventLoop | None = None
-        """That calls process(), where it is one of asyncio's."""
+        """The asyncio loop that calls process(), if any."""
         self.running: str | None = None
-        """Which is being called."""
+        """The name of the running callback."""
         self.first: Callable[[], object] | None = None
-        """Called in each turn as soon as what has arrived was read, ahead of all else that is due:
-        for a program that hands on what comes, and whose own clients wait for it."""
+        """A hook that runs in each iteration right after reading, before any other callback. It
+        lets a proxy forward results with the lowest latency."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -42,30 +40,30 @@ class Callbacks:
     def call_soon(
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> None:
-        """Call callback(*args) in process() (any thread)."""
+        """Queue callback(*args) for process() (any thread)."""
         self._waiting.append((context or copy_context(), callback, args))
         self._wake()
 
     call_soon_threadsafe = call_soon
 
     def is_for(self, running: object) -> bool:
-        """Whether process() is the place to call back who is on this asyncio loop, or on none."""
+        """Return whether callbacks for this asyncio loop, or for no loop, belong in process()."""
         return running is None or running is self.loop
 
     def call_when(self, ready: Callable[[], bool], callback: Callable[[], object]) -> None:
-        """Call back once ready() is true, which each process() asks (any thread)."""
+        """Call back once ready() is true. Each process() evaluates it (any thread)."""
         self._watched.append((ready, callback))
         self._wake()
 
-    def call(self, end: float) -> None:
-        """Make the calls, until none waits or time.monotonic() is ``end``."""
+    def call(self, deadline: float) -> None:
+        """Run callbacks until the queue is empty or time.monotonic() reaches ``deadline``."""
         if self.first is not None:
             self.first()
         if self._watched:
             self._look()
         while self._waiting:
             self._call_next()
-            if time.monotonic() >= end:
+            if time.monotonic() >= deadline:
                 return
 
     def _look(self) -> None:
@@ -81,12 +79,12 @@ class Callbacks:
         try:
             context.run(callback, *args)
         except Exception:
-            _log.exception("zray: %r raised; the other callbacks are called all the same", callback)
+            _log.exception("zray: %r raised; the other callbacks still run", callback)
         finally:
             self.running = None
 
     def clear(self) -> None:
-        """Call nothing of what waits; who watches for something hears of the end."""
+        """Drop the queued callbacks, and call those of call_when() so that their waiters wake."""
         self._waiting.clear()
         watched, self._watched = self._watched, []
         for _ready, callback in watched:

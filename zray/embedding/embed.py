@@ -1,7 +1,7 @@
-"""zray.embed(): a session of this process that the program's own loop drives.
+"""zray.embed(), which starts a session that the program's own event loop drives.
 
-What    embed() connects as zray.init() does, without its thread and its hook at the program's end.
-Never   changes a signal handler, a logging handler or the environment, or prints.
+Unlike zray.init(), it starts no I/O thread, installs no exit hook, and leaves signal handlers,
+logging handlers and the environment alone.
 """
 
 from __future__ import annotations
@@ -14,19 +14,20 @@ from .embedded import Embedded
 
 
 def embed(address: str | None = None, **options: Any) -> Embedded:
-    """Connect to a node, or start one inside this program's life, and leave the loop to the caller.
+    """Connect to a node, or start one, for a program that runs its own event loop.
 
     Args:
-        address: as zray.init() takes it.
-        options: those of zray.init(). Names are in the namespace "default", and nothing is printed,
-            unless namespace, log_to_driver or errors_to_driver say otherwise.
+        address: the same as for zray.init().
+        options: the options of zray.init(). By default the namespace is "default", and
+            log_to_driver and errors_to_driver are False.
 
-    Returns what the program's loop watches: see Embedded.
+    Returns an Embedded, which the program's loop must watch.
 
     Raises:
-        OptionError: this process has a session already, or an option that zray does not honour.
-        NodeStartError: none at the address, or it does not come up, or lets this driver in.
-        SecurityError: there are no keys, or others can read them.
+        OptionError: this process already has a session, or an option is not supported.
+        NodeStartError: no node runs at the address, the node fails to start, or it rejects this
+            driver.
+        SecurityError: the keys are missing, or other users can read them.
     """
     if _global_state.in_worker:
         raise errors.OptionError(
@@ -34,11 +35,11 @@ def embed(address: str | None = None, **options: Any) -> Embedded:
             " without it",
             option="address",
         )
-    given: dict[str, Any] = {"log_to_driver": False, "errors_to_driver": False, **options}
-    given["ignore_reinit_error"] = False  # A session that is there has a thread, or another loop.
-    _global_state.init(address, **given, _has_thread=False)
+    settings: dict[str, Any] = {"log_to_driver": False, "errors_to_driver": False, **options}
+    settings["ignore_reinit_error"] = False  # An existing session has its own thread or loop.
+    _global_state.init(address, **settings, _has_thread=False)
     try:
         return Embedded(_global_state.runtime())
     except BaseException:
-        _global_state.shutdown()  # There was no descriptor left for it, say.
+        _global_state.shutdown()  # For example, no descriptor was free.
         raise

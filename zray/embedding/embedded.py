@@ -1,10 +1,10 @@
-"""What a foreign loop needs of zray: one descriptor, and one function to call.
+"""The interface between zray and a foreign event loop: one descriptor and one function.
 
-What    Embedded drives the session of this process: process() does what is due, and no thread of
-        ours does. fileno() is readable whenever there is something to do, timers included. An
-        asyncio loop calls process() by itself.
-Never   blocks in process(), or does more there than for about a millisecond: what is left keeps
-        the descriptor readable.
+Embedded puts the transport, the control channel, the wakeup descriptor and a timer into one epoll
+object. The program's loop thus needs no list of sockets and no timeout, and sees no edge-triggered
+descriptor. Each call of process() reads messages, runs the calls of served objects, runs callbacks,
+and then does the work of the I/O thread. It checks the clock after each call, because one message
+may bring a thousand, and it leaves the descriptor readable if work remains.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ if TYPE_CHECKING:
     from zray.actors.embedded.service import Service
 
 _TURN_S = 0.001
-"""For so long process() works; what it has begun it ends."""
+"""The time budget of process(). A call that has started runs to its end."""
 _READ_S = 0.0005
-"""Of that, for reading: what has arrived is to be run as well."""
+"""The part of that budget for reading, which leaves time to run the calls that were read."""
 _LATE_S = 0.01
-"""What is due in time may wait so long while calls come one by one: it costs as much as they do."""
+"""The delay allowed for periodic work while calls arrive singly. It costs as much as a call."""
 
 
 def _closed() -> int:
@@ -46,42 +46,41 @@ def _closed() -> int:
 
 
 def _is_in_a_turn(frame: FrameType | None) -> bool:
-    """Return whether the calling code runs in process()."""
     while frame is not None and frame.f_code is not Embedded.process.__code__:
         frame = frame.f_back
     return frame is not None
 
 
 class Embedded:
-    """zray in this process, driven by the program's own loop. zray.embed() makes it.
+    """A zray session that the program's own loop drives. zray.embed() creates it.
 
-    Watch it like a socket (it has a fileno()) and call process() when it is readable; or use it
-    in asyncio with ``async with``; or give run() to a thread.
+    Watch its fileno() like a socket, and call process() when it is readable. Alternatively, use
+    ``async with`` in asyncio, or call run() in a dedicated thread.
     """
 
     fileno: Callable[[], int]
-    """Returns the descriptor to watch for reading; -1 once it is closed.
+    """Returns the descriptor to watch for reading, or -1 after close().
 
-    A function of C, since pollers call it each time before they wait.
+    It is a C function, because pollers call it before every wait.
     """
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._turn = OwnLock()
-        """Held while process() works: one thread at a time, and none while we close."""
+        """Held during process() and close(), so that only one thread runs them at a time."""
         self._running = OwnLock()
         """Held by the thread that is in run()."""
         self._working: int | None = None
         """The thread that is in process()."""
         self._thread = threading.get_ident()
-        """Which was there last, and comes again."""
+        """The thread that last called process(), and is expected to call it again."""
         self._is_woken = False
         self._look_at = 0.0
-        """When to look at what else makes us readable, though messages come without end."""
+        """The time at which to poll the other descriptors, even under constant traffic."""
         self._is_closing = False
         self._told_of_death = False
         self._service: Service | None = None
-        """From the first serve() on."""
+        """Created by the first serve()."""
         self.callbacks = Callbacks(self._wake)
         self._timer = Timer()
         self._epoll = new_poller()
@@ -100,25 +99,25 @@ class Embedded:
         runtime.hooks.reader_loop = ReaderLoop(
             self._sends_soon, runtime.connection.wakeup.set, self._refuse_endless, self._let_go
         )
-        runtime.connection.wakeup.set()  # What connecting has left to do.
+        runtime.connection.wakeup.set()  # Connecting may have left work to do.
 
-    # -- the whole of what a loop uses -------------------------------------------------------------
+    # -- the event loop's interface --------------------------------------------------------------
 
     def process(self) -> None:
-        """Do what is due, for about a millisecond; never blocks.
+        """Do the pending work for about a millisecond, without blocking.
 
-        Callbacks and methods of served objects run here. One that calls process() is in it already:
-        that does nothing.
+        Callbacks and the methods of served objects run here. If one of them calls process(), that
+        call does nothing.
 
         Raises:
-            NodeDiedError: once, when the node has ended. Whoever waits for an outcome gets the
-                same error; after that there is nothing to do here but close().
+            NodeDiedError: once, when the node has died. Every pending result fails with the same
+                error, and only close() remains to be called.
         """
-        # An exception from outside may have left the mark of a turn that is over: the stack knows.
+        # An asynchronous exception may have left the flag set, so check the stack too.
         if self._working is not None and _is_in_a_turn(sys._getframe(1)):
             return
         if not self._turn.acquire(False):
-            return  # Another thread is at it.
+            return  # Another thread is in process().
         try:
             if not self._is_closing:
                 self._working = self._thread = threading.get_ident()
@@ -126,7 +125,7 @@ class Embedded:
                 self._process(time.monotonic())
         except BaseException:
             self._runtime.connection.after_interrupt()
-            self._runtime.connection.wakeup.set()  # What it has kept us from is still to be done.
+            self._runtime.connection.wakeup.set()  # The interrupted work remains to be done.
             raise
         finally:
             self._working = None
@@ -136,36 +135,36 @@ class Embedded:
             finally:
                 self._turn.let_go()
 
-    def _process(self, began: float) -> None:
+    def _process(self, started_at: float) -> None:
         if self._runtime.connection.closed and self._runtime.connection.node_died is None:
-            # In a forked child: the session is its parent's.
+            # This is a forked child, and the session belongs to its parent.
             self._runtime.connection.check_usable()
         runtime, service, callbacks = self._runtime, self._service, self.callbacks
-        timers, end = runtime.timers, began + _TURN_S
+        timers, deadline = runtime.timers, started_at + _TURN_S
         runtime.connection.was_interrupted = False
-        # First what is there mostly, and awaited. All else keeps our descriptor readable.
+        # Read the transport first, as the most urgent source. The others stay readable.
         count = (
             0
             if runtime.connection.node_died is not None
-            else runtime.receiver.read_once(began + _READ_S)
+            else runtime.receiver.read_once(started_at + _READ_S)
         )
-        is_short = count > 0 and began < self._look_at
-        if not is_short:
-            self._look_at = began + _TURN_S
+        is_fast_path = count > 0 and started_at < self._look_at
+        if not is_fast_path:
+            self._look_at = started_at + _TURN_S
             self._look()
-        has_more = service is not None and service.work(end)
-        callbacks.call(end)
+        has_more = service is not None and service.work(deadline)
+        callbacks.call(deadline)
         if runtime.connection.node_died is not None:
             self._node_died()
             return
-        if is_short and not (
+        if is_fast_path and not (
             has_more
             or callbacks
             or timers.armed
             or any(runtime.sender.unsent)
             or runtime.connection.transport.has_message()
         ):
-            self._timer.set(began + _LATE_S)
+            self._timer.set(started_at + _LATE_S)
             return
         runtime.periodic.end_iteration()
         if has_more or callbacks or (count and runtime.connection.transport.has_message()):
@@ -176,7 +175,7 @@ class Embedded:
             self._timer.set(time.monotonic() + left_ms / 1000)
 
     def _look(self) -> None:
-        """Hear what makes us readable, but for the inbox."""
+        """Handle the events of all descriptors except the transport."""
         runtime = self._runtime
         for descriptor, _events in self._epoll.poll(0):
             if descriptor == self._lifeline:
@@ -185,10 +184,10 @@ class Embedded:
                 self._timer.clear()
             elif descriptor != self._inbox:
                 runtime.connection.wakeup.clear()
-        self._is_woken = False  # Behind that: who wakes us in between has left what we see now.
+        self._is_woken = False  # Reset this last: an earlier waker's work is about to run.
 
     def _node_died(self) -> None:
-        """The lifeline stays readable for ever: watch what can still bring something."""
+        """Stop polling the dead node's descriptors, which stay readable, and raise once."""
         if self.callbacks:
             self._runtime.connection.wakeup.set()
         if self._told_of_death:
@@ -198,64 +197,66 @@ class Embedded:
             self._epoll.unregister(descriptor)
         raise self._runtime.connection.died_error()
 
-    # -- what others tell us -----------------------------------------------------------------------
+    # -- hooks for the core worker ---------------------------------------------------------------
 
     def _wake(self) -> None:
-        """There is something to do in process() (any thread)."""
+        """Make the descriptor readable, so that process() is called (any thread)."""
         if not self._is_woken and self._working != threading.get_ident():
             self._is_woken = True
             self._runtime.connection.wakeup.set()
 
     def _sends_soon(self) -> bool:
-        """Whether the caller is on the loop, which comes back to us and sends what has gathered."""
+        """Return whether the caller is on the loop's thread, whose next process() will flush."""
         if threading.get_ident() != self._thread:
             return False
         self._wake()
         return True
 
     def _refuse_endless(self) -> None:
-        """Somebody waits without a timeout: raise where the loop would stand still for ever."""
+        """Raise LoopWaitError if a wait without a timeout would deadlock the loop."""
         if self._runtime.connection.closed or self._runtime.connection.node_died is not None:
-            return  # They are told of that.
-        where, loop = None, asyncio._get_running_loop()
+            return  # The wait itself reports this.
+        waiter, loop = None, asyncio._get_running_loop()
         if self._working == threading.get_ident():
-            where = self.callbacks.running or self._method()
+            waiter = self.callbacks.running or self._method()
         elif loop is not None and loop is self.callbacks.loop:
-            where = self._method()
-        if where is not None:
+            waiter = self._method()
+        if waiter is not None:
             raise errors.LoopWaitError(
-                f"{where} waits without a timeout for what is not here, in the loop that has to"
-                " bring it: use `await ref` in an async method, or ref.add_done_callback(); or give"
-                " a timeout, and the loop stands still until then"
+                f"{waiter} waits without a timeout for a result, inside the loop that has to"
+                " receive it: use `await ref` in an async method, or"
+                " ref.add_done_callback(); or give a timeout, which blocks the loop until"
+                " then"
             )
 
     def _method(self) -> str | None:
-        """Return which method of a served object calls; None: none."""
+        """Return the name of the running method of a served object, or None."""
         execution = current() if (current := self._runtime.hooks.execution) is not None else None
         return None if execution is None else execution.name
 
-    # -- what is called ----------------------------------------------------------------------------
+    # -- serving objects -------------------------------------------------------------------------
 
     def serve(
         self, name: str, value: Any, *, namespace: str | None = None, data_only: bool = False
     ) -> ActorHandle:
-        """Let the cluster call the methods of an object that lives here.
+        """Expose an object of this program as a named actor.
 
-        zray.get_actor(name) finds it from now on; its methods run in process(), async ones on the
-        asyncio loop of the caller. It is an actor until close(), or until zray.kill() takes it out
-        of service, here or elsewhere. The object stays the program's, and the program goes on.
+        zray.get_actor(name) finds it from now on. Its methods run in process(), and its async
+        methods on the caller's asyncio loop. It stays an actor until close(), or until any process
+        calls zray.kill() on it. Neither affects the object itself or ends the program.
 
         Args:
-            name: of the actor.
-            value: any object whose class has public methods: those may be called.
-            namespace: where its name is; None: this program's.
-            data_only: take calls whose arguments are data (numbers, text, bytes, lists, dicts,
-                arrays) and refuse pickles, which are code. Handles send what fits by themselves.
+            name: the actor's name.
+            value: any object whose class has public methods, which the cluster may then call.
+            namespace: the namespace of the name; by default, this program's.
+            data_only: whether to accept only calls whose arguments are plain data (numbers, text,
+                bytes, lists, dicts, arrays), and to reject pickles, which can run code. Handles
+                choose the right encoding automatically.
 
         Raises:
-            NameTakenError: an actor of that name lives.
-            OptionError: it is a class, a handle, or has nothing that may be called; or it has async
-                methods, and the caller is not on an asyncio loop.
+            NameTakenError: a live actor has that name.
+            OptionError: the value is a class or a handle, has no callable methods, or has async
+                methods while the caller is not on an asyncio loop.
         """
         if self._service is None:
             from zray.actors.embedded.service import Service
@@ -270,12 +271,12 @@ class Embedded:
             data_only=data_only,
         )
 
-    # -- other ways to drive it --------------------------------------------------------------------
+    # -- other ways to drive the session ---------------------------------------------------------
 
     def run(self) -> None:
-        """Process until close(): for a thread that has nothing else to do.
+        """Call process() until close(), in a dedicated thread.
 
-        Raises NodeDiedError when the node has ended and everybody was told.
+        Raises NodeDiedError when the node has died and all callbacks have run.
         """
         with self._running:
             poll = select.poll()
@@ -309,20 +310,20 @@ class Embedded:
     ) -> None:
         self.close()
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- shutdown --------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """End the session, and the node that embed() has started. Safe to call twice.
+        """End the session, and stop the node if embed() started it. The call is idempotent.
 
-        What is served ends, callbacks that wait are not called. In a callback or a method it takes
-        effect when process() ends, so that the result of a method is sent before.
+        Served objects stop being actors, and queued callbacks are dropped. Inside a callback or a
+        method, the call takes effect when process() returns, so the method's result is still sent.
         """
         if os.getpid() != self._runtime.connection.pid:
-            return  # In a forked child nothing of it is ours.
+            return  # A forked child owns none of this.
         self._is_closing = True
         if self._working is not None and _is_in_a_turn(sys._getframe(1)):
             return
-        self._runtime.connection.wakeup.set()  # Whoever is in run() leaves it.
+        self._runtime.connection.wakeup.set()  # This makes run() return.
         with self._running, self._turn:
             self._close()
 
@@ -337,7 +338,7 @@ class Embedded:
         self._let_go()
 
     def _let_go(self) -> None:
-        """The session ends: leave the program's loop."""
+        """Detach from the program's loop when the session ends."""
         self._is_closing = True
         if self._epoll.closed:
             return

@@ -1,7 +1,6 @@
-"""An object of this program as an actor: what of it may be called, and by whom.
+"""Exposes an object of this program as an actor whose worker is the program itself.
 
-What    serve() looks at the object, and has the node make an actor of it whose place is here.
-Never   runs a method: zray/actors/embedded/service.py does, in the program's own turns.
+actors/embedded/service.py runs the calls. The node never stops or restarts such a worker.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ if TYPE_CHECKING:
     from zray.actors.embedded.service import Service
 
 _CALLS_AT_A_TIME = 1000
-"""Of async methods."""
+"""The concurrency limit of an object with async methods."""
 
 
 def serve(
@@ -32,10 +31,12 @@ def serve(
     namespace: str | None,
     data_only: bool,
 ) -> ActorHandle:
-    """Make an actor of an object that lives in this program: see Embedded.serve()."""
+    """Create an actor for a local object, as Embedded.serve() describes."""
     options = ActorOptions.parse({"name": name, "namespace": namespace, "num_cpus": 0})
     if not name:
-        raise errors.OptionError("serve() takes the name that others find it by", option="name")
+        raise errors.OptionError(
+            "serve() needs the name by which others find the object", option="name"
+        )
     facts, methods = _methods_of(value, options)
     cls = type(value).__name__
     if facts.asynchronous:
@@ -47,7 +48,7 @@ def serve(
                 option="value",
             )
         service.run_async_on(loop)
-    details: ActorSpec = {
+    spec: ActorSpec = {
         "class": cls,
         "resources": {},
         "placement": {},
@@ -66,11 +67,11 @@ def serve(
         "writable": False,
         "data_only": data_only,
     }
-    identity = service.offer(value)
+    class_id = service.offer(value)
     try:
-        ref, route = runtime.actors.create(identity, details, (), {}, keepalive=())
+        ref, route = runtime.actors.create(class_id, spec, (), {}, keepalive=())
     except BaseException:
-        service.withdraw(identity)
+        service.withdraw(class_id)
         raise
     route.data_only = data_only
     handle = ActorHandle(runtime, ref, cls, methods, route)
@@ -79,20 +80,22 @@ def serve(
 
 
 def _methods_of(value: Any, options: ActorOptions) -> tuple[ClassFacts, dict[str, MethodSpec]]:
-    """Return what may be called of an object: its public methods, and __call__.
+    """Return an object's callable methods: the public ones and __call__.
 
-    Raises OptionError where that is nothing, or where the object is none that lives here.
+    Raises OptionError if there are none, or if the value is a class, a handle or a ref.
     """
     if isinstance(value, (type, ActorClass)):
-        made = f"{value.__name__}.__wrapped__" if isinstance(value, ActorClass) else value.__name__
+        constructor = (
+            f"{value.__name__}.__wrapped__" if isinstance(value, ActorClass) else value.__name__
+        )
         raise errors.OptionError(
-            f"serve() takes an object, and {value.__name__} is a class: pass {made}(...)",
+            f"serve() takes an object, and {value.__name__} is a class: pass {constructor}(...)",
             option="value",
         )
     if isinstance(value, (ActorHandle, ObjectRef)):
         raise errors.OptionError(
-            f"serve() takes an object of this program, and {value!r} refers to one that lives"
-            " elsewhere: others find that by a name of its own",
+            f"serve() takes an object of this program, and {value!r} refers to one in"
+            " another process: give that actor a name instead",
             option="value",
         )
     facts = ClassFacts(type(value))

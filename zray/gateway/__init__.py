@@ -1,15 +1,15 @@
-"""The gateway: clients in any language with a ZeroMQ library call named actors, with data.
+"""The gateway, through which clients in any language call named actors over ZeroMQ.
 
-What    A machine that says what becomes of each message, and the process around it.
-Never   opens what a client has sent: the worker's reader does, and builds data only.
+Clients send data and never code. The gateway does not decode their arguments; the worker does, with
+a decoder that builds only plain data.
 
-Map (P = pure machine: events in, commands out; S = shell: sockets, files, processes)
+Files (P = pure state machine, S = does I/O):
 
-    calls.py         P  the machine: calls under way, actors that are looked for, answers
-    clients.py       P  one client: what it may call, what it is owed, what it has not read
-    exports.py       P  which names are open to whom
-    values.py        P  arguments on their way in, results and errors on their way out
-    majordomo.py     P  clients of the Majordomo pattern: requests to calls, results to replies
-    actor_calls.py   S  its commands, obeyed by the session of this process
-    process.py       S  the loop
+    actor_calls.py  S  Executes the state machine's commands through this process's session.
+    calls.py        P  The state machine: pending calls, actor lookups and replies.
+    clients.py      P  The records of clients, calls and actors.
+    exports.py      P  The actors and methods that each client may call.
+    majordomo.py    P  Translates the Majordomo protocol into calls and replies.
+    process.py      S  The event loop.
+    values.py       P  Encodes arguments, results and errors.
 """

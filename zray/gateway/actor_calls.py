@@ -1,8 +1,7 @@
-"""The machine's commands, obeyed by the session of this process.
+"""Executes the gateway's commands through this process's session, and reports the results.
 
-What    Calls actors with what clients have sent, and tells the machine what has become of it. Names
-        are looked up in a thread of their own: while the GCS does not answer, calls go on.
-Never   waits for an outcome; reads what a client has sent.
+Nothing here waits for a result. Actor names are looked up in a separate thread, so calls continue
+while the GCS is unavailable.
 """
 
 from __future__ import annotations
@@ -26,13 +25,12 @@ from .clients import Call
 
 
 class ActorCalls:
-    """Stands between the machine and the cluster.
+    """The I/O layer between the gateway's state machine and the cluster.
 
     Args:
-        gateway: the machine.
-        runtime: the session, whose inbox somebody else reads.
-        loop: makes calls in the thread that drives the machine.
-        namespace: where the names are.
+        runtime: the core worker. The caller's event loop reads its transport.
+        loop: runs callbacks in the thread that drives the state machine.
+        namespace: the namespace of the actors' names.
     """
 
     def __init__(
@@ -43,26 +41,25 @@ class ActorCalls:
         self._loop = loop
         self._namespace = namespace
         self._awaited: dict[Call, Any] = {}
-        """What each call has returned here: a ref, several, or a generator of them."""
+        """The result of each pending call: a ref, a list of refs, or a generator."""
         self._arrived: deque[Call] = deque()
-        """Calls of which something is here."""
+        """The calls for which a result or an item has arrived."""
         self._held: list[Call] = []
-        """Generators with items for clients that have not read all."""
+        """The generator calls that are paused by backpressure from their client."""
         self.told: list[ObjectRef[Any]] = []
-        """What the machine has been told of, for the loop to drop when the session's turn is over:
-        what is dropped within it is settled at once, by a flush of its own."""
+        """The refs of delivered results. The event loop drops them after the session's iteration,
+        because a ref that is dropped during it causes an extra flush."""
         self._names: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         threading.Thread(target=self._look_up, name="zray-names", daemon=True).start()
 
     def obey(self) -> None:
-        """Do what the machine wants done in the cluster."""
         commands = self._gateway.commands
         if commands.calls:
             calls, commands.calls = commands.calls, []
             for call, data in calls:
                 self._begin(call, data)
             self._runtime.sender.flush()
-            # Behind that: the actors work meanwhile. call_back() says what is here by then.
+            # Register callbacks after the flush, so that the actors work in the meantime.
             for call, _data in calls:
                 self._await(call)
         if commands.finds:
@@ -92,62 +89,62 @@ class ActorCalls:
         except errors.ZrayError as error:
             self._gateway.failed(call, error)
             return
-        found = refs_of(runtime, number, returns)
-        if found is None:
+        result = refs_of(runtime, number, returns)
+        if result is None:
             self._gateway.returned(call)
             return
-        self._awaited[call] = found
+        self._awaited[call] = result
 
     def _await(self, call: Call) -> None:
-        """Have settle() look at a call as soon as something of it is here."""
-        found, runtime = self._awaited.get(call), self._runtime
-        came = partial(self._arrived.append, call)
-        if type(found) is ObjectRef:
-            if runtime.waiter.call_back(found.key, came):
-                came()
-        elif isinstance(found, ObjectRefGenerator):
-            if runtime.waiter.call_back(found.completed().key, came):
-                came()
-            self._await_item(call, found)
-        elif found is not None:
-            for ref in found:
-                if runtime.waiter.call_back(ref.key, came):
-                    came()
+        """Queue a call for settle() as soon as any part of its result is ready."""
+        result, runtime = self._awaited.get(call), self._runtime
+        on_ready = partial(self._arrived.append, call)
+        if type(result) is ObjectRef:
+            if runtime.waiter.call_back(result.key, on_ready):
+                on_ready()
+        elif isinstance(result, ObjectRefGenerator):
+            if runtime.waiter.call_back(result.completed().key, on_ready):
+                on_ready()
+            self._await_item(call, result)
+        elif result is not None:
+            for ref in result:
+                if runtime.waiter.call_back(ref.key, on_ready):
+                    on_ready()
 
     def _cancel(self, call: Call) -> None:
-        found = self._awaited.get(call)
-        if found is None:
-            return  # It has ended.
-        if isinstance(found, ObjectRefGenerator):
-            found = found.completed()
-        ref: ObjectRef[Any] = found[0] if isinstance(found, list) else found
+        result = self._awaited.get(call)
+        if result is None:
+            return  # The call has finished.
+        if isinstance(result, ObjectRefGenerator):
+            result = result.completed()
+        ref: ObjectRef[Any] = result[0] if isinstance(result, list) else result
         self._runtime.tasks.cancel(ref, force=False, recursive=True)
 
     def settle(self) -> None:
-        """Tell the machine what has come."""
+        """Pass the results that have arrived to the state machine."""
         arrived = self._arrived
         while arrived:
             call = arrived.popleft()
-            found = self._awaited.get(call)
-            if type(found) is ObjectRef:
+            result = self._awaited.get(call)
+            if type(result) is ObjectRef:
                 del self._awaited[call]
-                self._tell(call, found)
-                self.told.append(found)
-            elif isinstance(found, ObjectRefGenerator):
-                self._take_items(call, found)
-            elif found is not None and all(map(self._is_ready, found)):
+                self._tell(call, result)
+                self.told.append(result)
+            elif isinstance(result, ObjectRefGenerator):
+                self._take_items(call, result)
+            elif result is not None and all(map(self._is_ready, result)):
                 del self._awaited[call]
-                self._tell(call, found)
+                self._tell(call, result)
 
     def _is_ready(self, ref: ObjectRef[Any]) -> bool:
         return self._runtime.waiter.is_ready(ref.key)
 
-    def _tell(self, call: Call, found: Any) -> None:
+    def _tell(self, call: Call, result: Any) -> None:
         try:
-            if type(found) is ObjectRef:
-                value = self._runtime.getter.get_one(found, None)
+            if type(result) is ObjectRef:
+                value = self._runtime.getter.get_one(result, None)
             else:
-                value = self._runtime.getter.get_many(found, None)
+                value = self._runtime.getter.get_many(result, None)
         except Exception as error:
             self._gateway.failed(call, error)
         else:
@@ -162,9 +159,9 @@ class ActorCalls:
             self._arrived.append(call)
 
     def _take_items(self, call: Call, generator: ObjectRefGenerator[Any]) -> None:
-        """Pass on the items that are here, as long as the client reads."""
+        """Pass on the available items, until the client applies backpressure."""
         gateway, runtime, stream = self._gateway, self._runtime, generator._stream
-        has_taken = False
+        has_yielded = False
         while stream.arrived > stream.consumed:
             if gateway.is_behind(call):
                 self._held.append(call)
@@ -176,7 +173,7 @@ class ActorCalls:
                 gateway.failed(call, error)
                 return
             gateway.yielded(call, value)
-            has_taken = True
+            has_yielded = True
         end = generator.completed()
         if runtime.waiter.is_ready(end.key):
             try:
@@ -189,28 +186,28 @@ class ActorCalls:
                 self._end_items(call, generator)
                 gateway.returned(call)
                 return
-        if has_taken:
+        if has_yielded:
             self._await_item(call, generator)
 
     def _end_items(self, call: Call, generator: ObjectRefGenerator[Any]) -> None:
         del self._awaited[call]
         stream, runtime = generator._stream, self._runtime
-        with runtime.lock:  # The item after the last one never comes.
+        with runtime.lock:  # No item follows the last one, so drop its callback.
             runtime.session.callbacks.pop(return_number(stream.number, stream.consumed + 1), None)
 
     def go_on(self) -> bool:
-        """Look at the generators that wait for readers; returns whether settle() has work."""
+        """Resume the generators whose clients have caught up; return whether settle() has work."""
         if self._held:
-            held, self._held = self._held, []
-            for call in held:
-                is_behind = self._gateway.is_behind(call)
-                (self._held if is_behind else self._arrived).append(call)
+            paused, self._held = self._held, []
+            for call in paused:
+                is_blocked = self._gateway.is_behind(call)
+                (self._held if is_blocked else self._arrived).append(call)
         return bool(self._arrived)
 
     # -- names -------------------------------------------------------------------------------------
 
     def _look_up(self) -> None:
-        """In a thread: ask the node for one name after the other."""
+        """Look up the queued actor names one by one. This runs in its own thread."""
         while (name := self._names.get()) is not None:
             try:
                 handle = named_handle(name, self._namespace)
@@ -223,5 +220,5 @@ class ActorCalls:
                 self._loop.call_soon(self._gateway.found, name, methods)
 
     def close(self) -> None:
-        """Look up no more names."""
+        """Stop the lookup thread."""
         self._names.put(None)

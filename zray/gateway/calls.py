@@ -1,10 +1,8 @@
-"""What becomes of every message of a client: each call is answered once, or its client has gone.
+"""The gateway's state machine, which tracks every call from request to reply.
 
-What    A machine. It is told what clients have sent and what has become of their calls; it
-        says whom to call, what to cancel, which actors to look for, whom to cut and what to log,
-        and keeps the answers until deliver().
-Never   opens a socket, calls an actor, reads a clock, opens arguments.
-Spec    docs/reference/gateway.md
+Its inputs are the clients' messages and the results of their calls. Its outputs are Commands, and
+replies that it buffers until deliver(). Each call gets exactly one final reply, unless its client
+has disconnected. docs/reference/gateway.md specifies the protocol.
 """
 
 from __future__ import annotations
@@ -26,71 +24,70 @@ VERSION, FAMILY = b"ZR1", b"ZR"
 OK, ERROR, ITEM = b"ok", b"error", b"item"
 
 _NOTES_MAX = 16
-"""Lines that the log has of one client's wrong messages; they are all counted."""
+"""The limit on the log lines about one client. All rejected messages are still counted."""
 
 _ITEM_BYTES_MAX = 1024 * 1024
-"""Of items for one client, taken before it is seen whether it reads."""
+"""The generator items buffered for one client before a send shows whether it is reading."""
 
 _TRIED_MAX = 64
-"""Clients to whom deliver_kept() sends at a time."""
+"""The number of clients that one call of flush_backlogs() tries."""
 
 
 class Commands:
-    """What the machine wants done, for its shell to take."""
+    """The commands that the I/O layer takes and executes."""
 
     __slots__ = ("calls", "cancels", "cuts", "finds", "notes")
 
     def __init__(self) -> None:
         self.calls: list[tuple[Call, bytes]] = []
-        """Begin these, with their arguments: a blob of data."""
+        """The calls to submit, each with its argument blob."""
         self.cancels: list[Call] = []
-        """End these, if they can be ended: what becomes of them is to be told all the same."""
+        """The calls to cancel. Their outcome must still be reported."""
         self.finds: list[str] = []
-        """Ask the node for the actors of these names, and tell found() or not_asked()."""
+        """The actor names to look up. The answer is on_actor_found() or on_lookup_failed()."""
         self.cuts: list[bytes] = []
-        """End the connections of these routing ids."""
+        """The routing ids of the connections to close."""
         self.notes: list[str] = []
-        """Lines for the log."""
+        """The lines to log."""
 
 
 class Gateway:
     """The clients of one gateway and their calls.
 
     Args:
-        exports: what they may call.
-        timeout_s: seconds that the calls of a client who has gone may still take.
+        timeout_s: the grace period after which a disconnected client's calls are cancelled.
     """
 
     def __init__(self, exports: Exports, *, timeout_s: float) -> None:
         self.commands = Commands()
         self.clients: dict[bytes, Client] = {}
-        """Those that are connected, by routing id."""
+        """The connected clients, by routing id."""
         self.refused: Counter[str] = Counter()
-        """Messages that began no call, by reason."""
+        """The number of rejected messages, by reason."""
         self._exports = exports
         self._timeout_s = timeout_s
         self._actors: dict[str, Actor] = {}
         self._methods: dict[str, dict[bytes, Method]] = {}
-        """By member: what it has called, by target."""
+        """A cache of authorized methods, by member and target."""
         self._results = Results()
         self._numbers = count()
-        """Of the calls that come without an id."""
+        """Generates ids for Majordomo requests, which have none."""
         self._answers: list[tuple[Client, Frames]] = []
         self._behind: dict[bytes, Client] = {}
-        """Those whose connection does not take all, by routing id; the next to be tried first."""
+        """The clients with a backlog, by routing id, in round-robin order."""
         self._gone: deque[tuple[float, Client]] = deque()
-        """Those that have left calls behind, and when these are to end."""
+        """The disconnected clients with pending calls, and the deadline of those calls."""
 
-    # -- clients come and go -----------------------------------------------------------------------
+    # -- connections -----------------------------------------------------------------------------
 
     def joined(self, routing_id: bytes, now: float, *, member: str = "") -> None:
-        """Somebody is behind a routing id: of a new connection, or in place of another one."""
+        """Add a client, replacing any earlier one with the same routing id."""
         self.left(routing_id, now)
         methods = self._methods.setdefault(member, {})
         self.clients[routing_id] = Client(routing_id, member, methods)
 
     def left(self, routing_id: bytes, now: float) -> None:
-        """A connection has ended. What was called may be wanted all the same: it gets some time."""
+        """Remove a client. Its calls may still be wanted, so they get a grace period."""
         client = self.clients.pop(routing_id, None)
         if client is not None:
             self._shut(client)
@@ -98,7 +95,7 @@ class Gateway:
                 self._gone.append((now + self._timeout_s, client))
 
     def time_passed(self, now: float) -> None:
-        """End the calls whose clients have been gone for long enough."""
+        """Cancel the calls of disconnected clients whose grace period has expired."""
         while self._gone and self._gone[0][0] <= now:
             _deadline, client = self._gone.popleft()
             for call in list(client.calls.values()):
@@ -108,70 +105,71 @@ class Gateway:
         client.leave()
         self._behind.pop(client.routing_id, None)
 
-    # -- what clients send -------------------------------------------------------------------------
+    # -- requests --------------------------------------------------------------------------------
 
     def received(self, messages: Iterable[Sequence[bytes]]) -> None:
-        """Clients that have joined have sent these; the first frame of each is the routing id."""
+        """Handle messages from connected clients. The first frame of each is the routing id."""
         for frames in messages:
             client = self.clients[frames[0]]
-            at = 1 if frames[1] else 2  # A REQ socket puts an empty frame before the message.
+            offset = 1 if frames[1] else 2  # A REQ socket puts an empty frame before the message.
             if not client.is_here:
                 continue
-            if len(frames) > at + 3 and frames[at] == VERSION:
-                self._called(client, frames, at)
+            if len(frames) > offset + 3 and frames[offset] == VERSION:
+                self._called(client, frames, offset)
             else:
-                self._unusual(client, frames, at)
+                self._unusual(client, frames, offset)
 
-    def _called(self, client: Client, frames: Sequence[bytes], at: int) -> None:
-        head = tuple(frames[: at + 2])
-        identity, target, arguments = frames[at + 1 : at + 4]
+    def _called(self, client: Client, frames: Sequence[bytes], offset: int) -> None:
+        head = tuple(frames[: offset + 2])
+        call_id, target, arguments = frames[offset + 1 : offset + 4]
         calls = client.calls
         try:
             if len(calls) >= GATEWAY_CLIENT_CALLS_MAX:
                 raise errors.PendingCallsLimitError(
-                    f"{len(calls)} calls of this client have no answer yet, and these are the most:"
-                    " wait for some first",
+                    f"{len(calls)} calls of this client have no answer yet, which is the"
+                    " limit: wait for some first",
                     limit=GATEWAY_CLIENT_CALLS_MAX,
                 )
-            if identity in calls:
+            if call_id in calls:
                 raise errors.RemoteProtocolError(
-                    f"a call with the id {identity[:100]!r} has no answer yet: give each its own"
+                    f"a call with the id {call_id[:100]!r} has no answer yet: give each"
+                    " call its own id"
                 )
-            data = call_blob(arguments, frames[at + 4 :])
+            data = call_blob(arguments, frames[offset + 4 :])
         except errors.ZrayError as error:
             self._refuse(client, head, error)
             return
         method = client.methods.get(target)
-        call = calls[identity] = Call(client, head, method)
+        call = calls[call_id] = Call(client, head, method)
         if method is None:
             self._look_up(call, target, data)
         else:
             self.commands.calls.append((call, data))
 
-    def _unusual(self, client: Client, frames: Sequence[bytes], at: int) -> None:
-        """Obey a message that is no call."""
-        version, *rest = frames[at:] or (b"",)
+    def _unusual(self, client: Client, frames: Sequence[bytes], offset: int) -> None:
+        """Handle a cancellation, a Majordomo request or an invalid message."""
+        version, *rest = frames[offset:] or (b"",)
         if version == VERSION and len(rest) == 2 and not rest[1]:
             call = client.calls.get(rest[0])
-            if call is not None:  # Else its answer is on the way.
+            if call is not None:  # Otherwise its reply has been queued already.
                 self._cancel(call)
         elif version != VERSION and version.startswith(FAMILY) and rest:
             error = errors.RemoteProtocolError(
                 f"this gateway speaks {VERSION.decode()}, and not {version[:16]!r}"
             )
-            self._refuse(client, (*frames[:at], VERSION, rest[0]), error)
-        elif request := majordomo.call_frames(frames, at, next(self._numbers)):
-            if request[at + 2].startswith(majordomo.INQUIRIES):
-                self._inquired(client, tuple(request[: at + 2]), frames[-1])
+            self._refuse(client, (*frames[:offset], VERSION, rest[0]), error)
+        elif request := majordomo.call_frames(frames, offset, next(self._numbers)):
+            if request[offset + 2].startswith(majordomo.INQUIRIES):
+                self._inquired(client, tuple(request[: offset + 2]), frames[-1])
             else:
-                self._called(client, request, at)
+                self._called(client, request, offset)
         else:
             reason = "too few frames" if version == VERSION else "another protocol"
             self.refused[reason] += 1
             self._note(client, f"{reason}: a message that begins with {version[:16]!r}")
 
     def _inquired(self, client: Client, head: tuple[bytes, ...], target: bytes) -> None:
-        """A client of Majordomo asks whether there is a service."""
+        """Handle a request to the Majordomo management interface (RFC 8)."""
         if majordomo.service_of(head) != majordomo.IS_THERE:
             self._answers.append((client, majordomo.reply_frames(head, majordomo.NOT_KNOWN)))
         elif len(client.calls) < GATEWAY_CLIENT_CALLS_MAX:
@@ -188,18 +186,18 @@ class Gateway:
         self._answer_error(client, head, error)
 
     def _note(self, client: Client, text: str) -> None:
-        """Say something of a client in the log: once, and not without end."""
+        """Log a line about a client, without duplicates and up to a limit."""
         if text not in client.noted and len(client.noted) < _NOTES_MAX:
             client.noted.add(text)
-            who = client.member or client.routing_id.hex()
-            self.commands.notes.append(f"client {who}: {text}")
+            name = client.member or client.routing_id.hex()
+            self.commands.notes.append(f"client {name}: {text}")
 
     # -- actors ------------------------------------------------------------------------------------
 
     def _look_up(self, call: Call, target: bytes, data: bytes | None) -> None:
-        """Begin a call whose target nobody with the same rights has called before.
+        """Authorize and resolve a target that is not cached for this member, then submit the call.
 
-        Without data it only asks whether there is such a target.
+        If ``data`` is None, the call only asks whether the target exists.
         """
         name, method = parted(target.decode(errors="replace"))
         reason = self._exports.refusal(call.client.member, name, method)
@@ -213,18 +211,18 @@ class Gateway:
         if actor.methods is None:
             actor.waiting[call] = target, data
             return
-        how = actor.methods.get(method)
-        if how is None:
+        handle = actor.methods.get(method)
+        if handle is None:
             self._refuse_target(call, target, "the actor has no such method")
             return
         if data is None:
             self.returned(call, majordomo.FOUND)
             return
-        call.method = call.client.methods[target] = Method(actor, how)
+        call.method = call.client.methods[target] = Method(actor, handle)
         self.commands.calls.append((call, data))
 
     def _refuse_target(self, call: Call, target: bytes, reason: str) -> None:
-        """Say the same whatever the reason: who asks is not to learn which names there are."""
+        """Reject a call without giving the reason, so that clients cannot probe for names."""
         name = target[:100].decode(errors="replace")
         self._note(call.client, f"can't call {name!r}: {reason}")
         self.refused["target"] += 1
@@ -236,17 +234,16 @@ class Gateway:
         )
 
     def found(self, name: str, methods: Mapping[str, Any] | None) -> None:
-        """The node has said which methods the actor of a name has; None: there is no such actor.
+        """Handle the result of a name lookup.
 
         Args:
-            name: as it was in ``commands.finds``.
-            methods: by name, what each is called by.
+            methods: the actor's method handles by name, or None if there is no such actor.
         """
         actor = self._actors[name]
         actor.methods = methods
         waiting, actor.waiting = actor.waiting, {}
         if methods is None:
-            del self._actors[name]  # It may come: the next call asks again.
+            del self._actors[name]  # The actor may be created later, so do not cache this.
         for call, (target, data) in waiting.items():
             if methods is None:
                 self._refuse_target(call, target, "no actor has this name")
@@ -254,22 +251,21 @@ class Gateway:
                 self._look_up(call, target, data)
 
     def not_asked(self, name: str, error: BaseException) -> None:
-        """The node could not say anything of a name."""
         for call in self._actors.pop(name).waiting:
             self.failed(call, error)
 
     def ended(self, actor: Actor) -> None:
-        """An actor has ended: the next call looks for another one of its name."""
+        """Evict a dead actor from the caches, so that the next call looks its name up again."""
         if self._actors.get(actor.name) is actor:
             del self._actors[actor.name]
             for methods in self._methods.values():
-                for target in [each for each, found in methods.items() if found.actor is actor]:
+                for target in [each for each, method in methods.items() if method.actor is actor]:
                     del methods[target]
 
-    # -- what becomes of calls ---------------------------------------------------------------------
+    # -- results ---------------------------------------------------------------------------------
 
     def returned(self, call: Call, value: Any = None) -> None:
-        """A call has returned a value. That of a generator has ended, and returns nothing."""
+        """Reply with a call's result. A finished generator has the result None."""
         if self._is_open(call):
             client, head = call.client, call.head
             del client.calls[head[-1]]
@@ -285,11 +281,12 @@ class Gateway:
                     self._answers.append((client, frames))
 
     def yielded(self, call: Call, value: Any) -> None:
-        """The generator of a call has made an item."""
         if self._is_open(call) and call.client.is_here:
             try:
                 if call.head[-2] != VERSION:
-                    raise errors.SerializationError("a reply of Majordomo is no generator")
+                    raise errors.SerializationError(
+                        "a Majordomo reply cannot come from a generator"
+                    )
                 frames = self._results.frames(value)
             except errors.SerializationError as error:
                 self._cancel(call)
@@ -299,7 +296,7 @@ class Gateway:
                 call.client.item_bytes += sum(map(len, frames))
 
     def failed(self, call: Call, error: BaseException) -> None:
-        """A call has raised, was cancelled, or could not be made."""
+        """Reply that a call has raised, was cancelled, or could not be submitted."""
         if isinstance(error, errors.ActorDiedError) and call.method is not None:
             self.ended(call.method.actor)
         if self._is_open(call):
@@ -307,7 +304,7 @@ class Gateway:
             self._answer_error(call.client, call.head, error)
 
     def _is_open(self, call: Call) -> bool:
-        """Whether a call has no answer yet. Its id may be another call's by now."""
+        """Return whether a call still awaits its reply. Another call may have reused its id."""
         return call.client.calls.get(call.head[-1]) is call
 
     def _cancel(self, call: Call) -> None:
@@ -329,18 +326,18 @@ class Gateway:
         ):
             frames = majordomo.reply_frames(head, majordomo.NOT_FOUND)
         else:
-            what = error_map(error)
+            fields = error_map(error)
             service = majordomo.service_of(head)[:100]
-            self._note(client, f"no reply of {service!r}: {what['type']}: {what['message']}")
+            self._note(client, f"no reply of {service!r}: {fields['type']}: {fields['message']}")
             return
         self._answers.append((client, frames))
 
-    # -- answers -----------------------------------------------------------------------------------
+    # -- replies ---------------------------------------------------------------------------------
 
     def deliver(self, send: Send) -> None:
-        """Send the answers that have come since the last time, or keep them."""
-        answers, self._answers = self._answers, []
-        for client, frames in answers:
+        """Send the new replies, and buffer those that a client's connection does not accept."""
+        replies, self._answers = self._answers, []
+        for client, frames in replies:
             if client.item_bytes:
                 client.item_bytes = 0
             if client.is_here and (client.unread or not send(frames)):
@@ -348,17 +345,22 @@ class Gateway:
                 if not client.keep(frames):
                     self._shut(client)
                     self.commands.cuts.append(client.routing_id)
-                    self._note(client, f"cut: {GATEWAY_UNREAD_BYTES_MAX} bytes wait for it unread")
+                    self._note(
+                        client,
+                        (
+                            f"disconnected: it has not read {GATEWAY_UNREAD_BYTES_MAX} bytes of"
+                            " replies"
+                        ),
+                    )
 
     @property
     def has_unread(self) -> bool:
-        """Whether anything was kept for a client that does not read."""
         return bool(self._behind)
 
     def deliver_kept(self, send: Send) -> None:
-        """Try again what was kept, some times a second.
+        """Retry the backlogs. Call it several times a second.
 
-        A few clients at a time: to find out that one still does not read costs as much as to send.
+        Each call tries only a few clients, because a failed send costs as much as a successful one.
         """
         for routing_id in list(islice(self._behind, _TRIED_MAX)):
             client = self._behind.pop(routing_id)
@@ -367,13 +369,13 @@ class Gateway:
                 self._behind[routing_id] = client
 
     def is_behind(self, call: Call) -> bool:
-        """Whether the next item of a call's generator should wait: its client has not read all."""
+        """Return whether a generator call must pause because its client has a backlog."""
         return bool(call.client.unread) or call.client.item_bytes >= _ITEM_BYTES_MAX
 
     # -- invariants --------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Assert what holds between any two events."""
+        """Assert the invariants that hold between events."""
         for routing_id, client in self.clients.items():
             assert client.routing_id == routing_id
             assert len(client.calls) <= GATEWAY_CLIENT_CALLS_MAX

@@ -1,8 +1,7 @@
-"""One client of the gateway: the calls it waits for, and the answers it has not read.
+"""The gateway's records of clients, calls and actors.
 
-What    A record, and the queue of messages that its connection does not take. ZeroMQ bounds its own
-        queue by their number: a thousand answers of 16 MiB would be 16 GB.
-Never   decides what a message of the client means.
+Each client has a backlog that is limited in bytes. ZeroMQ limits its own queue only by message
+count, so a thousand replies of 16 MiB could take 16 GB.
 """
 
 from __future__ import annotations
@@ -16,19 +15,18 @@ from zray.protocol.limits import GATEWAY_UNREAD_BYTES_MAX
 from .values import Buffer
 
 Frames = Sequence[Buffer]
-"""A message to a client; the first frame is its routing id."""
+"""A message to a client. The first frame is its routing id."""
 
 Send = Callable[[Frames], bool]
-"""Sends a message; returns whether the client's connection has taken it."""
+"""Sends a message, and returns whether the client's connection accepted it."""
 
 
 class Client:
-    """Who is behind a routing id, for as long as it is connected.
+    """The client on one connection.
 
     Args:
-        routing_id: as the ROUTER has it.
-        member: whose key it has shown, "" where there are no keys.
-        methods: by target, those it has called: shared by all that may call the same.
+        member: the owner of its key, or "" if there are no keys.
+        methods: the cache of authorized methods by target, shared by the clients of one member.
     """
 
     __slots__ = (
@@ -41,31 +39,31 @@ class Client:
         self.member = member
         self.methods = methods
         self.calls: dict[bytes, Call] = {}
-        """Those without an answer, by the client's id of each."""
+        """The calls that await a reply, by the client's call id."""
         self.is_here = True
-        """Whether anything it sends is heard, and anything sent to it could arrive."""
+        """False once the client's messages are ignored and no reply is sent to it."""
         self.unread: deque[Frames] = deque()
-        """What its connection does not take, the oldest first."""
+        """The messages that its connection has not accepted, oldest first."""
         self.unread_bytes = 0
         self.item_bytes = 0
-        """Of generators' items that deliver() has not tried to send."""
+        """The size of the generator items that deliver() has not tried to send yet."""
         self.noted: set[str] = set()
-        """What the log says of it already."""
+        """The lines already logged about this client."""
 
     def keep(self, frames: Frames) -> bool:
-        """Keep a message until the client reads; returns whether there is room for it."""
+        """Append a message to the backlog, and return whether the backlog is within its limit."""
         self.unread.append(frames)
         self.unread_bytes += sum(map(len, frames))
         return self.unread_bytes <= GATEWAY_UNREAD_BYTES_MAX
 
     def send_kept(self, send: Send) -> None:
-        """Send what was kept, in order, until the connection takes no more."""
+        """Send the backlog in order, until the connection accepts no more."""
         unread = self.unread
         while unread and send(unread[0]):
             self.unread_bytes -= sum(map(len, unread.popleft()))
 
     def leave(self) -> None:
-        """Hear and tell nothing more; its calls go on."""
+        """Stop communicating with the client. Its calls continue."""
         self.is_here = False
         self.unread.clear()
         self.unread_bytes = 0
@@ -79,33 +77,27 @@ class Actor:
     def __init__(self, name: str) -> None:
         self.name = name
         self.methods: Mapping[str, Any] | None = None
-        """What its methods are called by; None until the node has said what it is."""
+        """The method handles by name, or None while the lookup is pending."""
         self.waiting: dict[Call, tuple[bytes, bytes | None]] = {}
-        """Calls until then, each with its target and its arguments."""
+        """The calls that wait for the lookup, each with its target and arguments."""
 
 
 class Method:
-    """A method that clients have called.
-
-    Args:
-        actor: whose it is.
-        how: what the shell calls it by.
-    """
+    """A method that clients have called, with the I/O layer's opaque handle for it."""
 
     __slots__ = ("actor", "how")
 
-    def __init__(self, actor: Actor, how: Any) -> None:
+    def __init__(self, actor: Actor, handle: Any) -> None:
         self.actor = actor
-        self.how = how
+        self.how = handle
 
 
 class Call:
-    """One call of a client, from its message to its answer.
+    """A client's call, from its request to its final reply.
 
     Args:
-        client: who waits for it.
-        head: the frames that every answer to it begins with; the last one is the client's id of it.
-        method: None until it has begun.
+        head: the frames that start every reply to it. The last one is the client's call id.
+        method: None until the target is resolved.
     """
 
     __slots__ = ("client", "head", "is_cancelled", "method")

@@ -1,9 +1,6 @@
-"""What clients may call: the names that were exported, and to whom.
+"""The actors and methods that the gateway exports, and which members may call them.
 
-What    A target is "actor" or "actor.method"; the last dot parts them, and an actor alone means its
-        __call__. An export opens an actor, or one method of it.
-Never   knows which actors live.
-Spec    docs/reference/gateway.md, "Who may call what".
+A target is "actor.method", split at the last dot, or "actor" for the actor's __call__.
 """
 
 from __future__ import annotations
@@ -16,20 +13,22 @@ CALL = "__call__"
 
 
 class Exports:
-    """The names that are open.
+    """The allowlist of a gateway.
 
     Args:
-        names: "actor" for all its public methods, "actor.method" for one.
-        allowed: by the name of a member, what of these it may call; who is not in it, may call all.
+        names: "actor" exports all public methods of an actor, and "actor.method" exports one.
+        allowed: the subset that each member may call. An unlisted member may call all exports.
 
-    Raises OptionError where a name can't be called, or is allowed and not exported.
+    Raises OptionError if a name cannot be called, or is allowed but not exported.
     """
 
     def __init__(
         self, names: Iterable[str], allowed: Mapping[str, Iterable[str]] | None = None
     ) -> None:
         self._names = frozenset(names)
-        self._allowed = {who: frozenset(them) for who, them in (allowed or {}).items()}
+        self._allowed = {
+            member_name: frozenset(targets) for member_name, targets in (allowed or {}).items()
+        }
         for name in self._names:
             actor, method = parted(name)
             if not actor or not _is_public(method):
@@ -38,8 +37,8 @@ class Exports:
                     " method that does not begin with _",
                     option="export",
                 )
-        for member, them in self._allowed.items():
-            for name in them:
+        for member, targets in self._allowed.items():
+            for name in targets:
                 if name not in self._names and parted(name)[0] not in self._names:
                     raise OptionError(
                         f"{name!r} is allowed to {member!r} and not exported: export it as well",
@@ -47,19 +46,18 @@ class Exports:
                     )
 
     def refusal(self, member: str, actor: str, method: str) -> str:
-        """Return why a member may not call this, "" where it may. For the log, not for clients."""
-        both = {actor, f"{actor}.{method}"}
+        """Return why a member may not call a method, or "". The text is only for the log."""
+        candidates = {actor, f"{actor}.{method}"}
         if not _is_public(method):
             return "methods that begin with _ are not for clients"
-        if not both & self._names:
+        if not candidates & self._names:
             return "it is not exported"
-        if member in self._allowed and not both & self._allowed[member]:
+        if member in self._allowed and not candidates & self._allowed[member]:
             return f"it is not allowed to {member!r}"
         return ""
 
 
 def parted(target: str) -> tuple[str, str]:
-    """Return the actor and the method of "actor.method"."""
     actor, dot, method = target.rpartition(".")
     return (actor, method) if dot else (target, CALL)
 

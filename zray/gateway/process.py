@@ -1,9 +1,4 @@
-"""The gateway's process: one loop for clients, cluster and time.
-
-What    Takes messages from the port to the machine and its answers back, and lets zray.embed() do
-        its part in between.
-Never   decides what a message means: calls.py does.
-"""
+"""The gateway's event loop, which connects its port, its state machine and zray.embed()."""
 
 from __future__ import annotations
 
@@ -24,10 +19,10 @@ from .calls import Gateway
 from .exports import Exports
 
 _MESSAGES_MAX = 128
-"""Taken from clients between two looks at the cluster."""
+"""The number of client messages handled in one iteration."""
 
 _RETRY_S = 0.01
-"""Between two attempts to send to clients that do not read."""
+"""The interval between attempts to flush the backlogs."""
 
 _SWEEP_S = 0.25
 
@@ -35,17 +30,16 @@ _log = logging.getLogger("zray.gateway")
 
 
 class GatewayProcess:
-    """A gateway in this process: serve() runs it until stop().
+    """A gateway in this process. serve() runs it until stop().
 
     Args:
-        bind: "tcp://HOST:PORT" or "ipc://PATH", for clients.
-        exports: what they may call.
-        timeout_s: seconds that the calls of a client who has gone may still take.
-        namespace: where the actors' names are.
-        keys: who may come in; None: whoever is on this machine.
-        cluster: options of zray.init() that say which cluster it is.
+        bind: the clients' endpoint, "tcp://HOST:PORT" or "ipc://PATH".
+        timeout_s: the grace period after which a disconnected client's calls are cancelled.
+        namespace: the namespace of the actors' names.
+        keys: the keys that authenticate clients, or None to admit every local program.
+        cluster: the options of zray.init() that select the cluster.
 
-    Raises what zray.init() raises, and ClientPort for ``bind``.
+    Raises the errors of zray.init() and of GatewayRouter.
     """
 
     def __init__(
@@ -77,44 +71,41 @@ class GatewayProcess:
         self._tried = 0.0
 
     def stop(self) -> None:
-        """End serve() soon (any thread, or a signal's handler)."""
+        """Make serve() return soon. Any thread or a signal handler may call it."""
         self._is_stopped = True
         self._wake.set()
 
     def serve(self) -> None:
-        """Serve clients until stop().
-
-        Raises NodeDiedError when the node has ended.
-        """
+        """Serve clients until stop(). Raise NodeDiedError if the node dies."""
         port, embedded = self._port, self._embedded
-        messages, comings = port.descriptors
+        messages, connections = port.descriptors
         cluster = embedded.fileno()
         poller = new_poller()
-        for descriptor in (messages, comings, cluster, self._wake.fileno()):
+        for descriptor in (messages, connections, cluster, self._wake.fileno()):
             poller.register(descriptor, READABLE)
         try:
             while not self._is_stopped:
-                # To send is a look at the port's socket, after which its descriptor is silent.
+                # A send can consume the descriptor's event, so check before each wait.
                 has_more = port.has_more()
                 is_due = has_more or self._calls.go_on()
                 wait_s = 0 if is_due else _RETRY_S if self._gateway.has_unread else _SWEEP_S
                 ready = [descriptor for descriptor, _events in poller.poll(wait_s)]
                 if has_more or messages in ready:
-                    # Who calls alone waits for it: hand that call on before a look for more.
+                    # For latency, submit a single call before checking for more.
                     self._hear(_MESSAGES_MAX if has_more else 1)
-                if comings in ready:
+                if connections in ready:
                     port.serve()
                 if cluster in ready:
                     embedded.process()
                 self._calls.settle()
                 self._calls.told.clear()
-                self._calls.obey()  # Names may have been found.
+                self._calls.obey()  # A lookup may have completed.
                 self._answer()
         finally:
             poller.close()
 
     def _hear(self, messages_max: int) -> None:
-        """Take what clients have sent to the machine, and its calls to the cluster."""
+        """Pass the clients' messages to the state machine, and submit the resulting calls."""
         gateway, port = self._gateway, self._port
         messages = port.receive(messages_max)
         if port.joined:
@@ -126,12 +117,12 @@ class GatewayProcess:
         self._calls.obey()
 
     def _pass_on(self) -> None:
-        """Send clients what has come for them, while the session has more to do in its turn."""
+        """Send the available replies at once, before the session finishes its iteration."""
         self._calls.settle()
         self._gateway.deliver(self._port.send)
 
     def _answer(self) -> None:
-        """Send what there is for clients, and do what time asks for."""
+        """Send the replies, and do the periodic work."""
         gateway, port = self._gateway, self._port
         gateway.deliver(port.send)
         now = time.monotonic()
@@ -151,12 +142,11 @@ class GatewayProcess:
         if commands.cuts or commands.notes:
             for routing_id in commands.cuts:
                 port.cut(routing_id, "does not read")
-            for note in commands.notes:
-                _log.warning("%s", note)
+            for line in commands.notes:
+                _log.warning("%s", line)
             commands.cuts, commands.notes = [], []
 
     def close(self) -> None:
-        """Close the port and end the session."""
         self._calls.close()
         self._port.close()
         self._embedded.close()
@@ -164,7 +154,6 @@ class GatewayProcess:
 
 
 def serve_until_signal(process: GatewayProcess) -> None:
-    """Serve until this process is told to end, by SIGTERM or Ctrl-C."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda _number, _frame: process.stop())
     try:

@@ -1,9 +1,8 @@
-"""Values at the gateway: MessagePack outside, and inside what no reader unpickles.
+"""Encodes the arguments, results and errors that cross the gateway.
 
-What    Arguments go on as they came, between a few bytes that make them a blob of data. Results
-        become MessagePack, and their arrays of numbers buffers beside it. Errors become a map.
-Never   opens arguments; makes a result of what is no data.
-Spec    docs/reference/gateway.md, "Values"; zray/serialization/safe_codec.py.
+A client's MessagePack arguments are not decoded here. They are wrapped into a data blob
+(zray/serialization/safe_codec.py), which no worker unpickles. A result becomes MessagePack, with a
+separate frame for each array, and an error becomes a map.
 """
 
 from __future__ import annotations
@@ -22,50 +21,49 @@ from zray.serialization.safe_codec import data_blob
 Buffer = bytes | memoryview
 
 _ARRAY = 5
-"""The extension of arrays: [dtype, shape, number of its buffer]."""
+"""The MessagePack extension type of an array: [dtype, shape, buffer index]."""
 
 _BY_POSITION, _BY_NAME = (b"\x92", b"\x80"), (b"\x92\x90", b"")
-"""What stands around arguments in a call's blob: [arguments, {}], or [[], arguments]."""
+"""The prefix and suffix that turn the arguments into [arguments, {}] or [[], arguments]."""
 
 _AROUND = {
     **dict.fromkeys([bytes([first]) for first in (*range(0x90, 0xA0), 0xDC, 0xDD)], _BY_POSITION),
     **dict.fromkeys([bytes([first]) for first in (*range(0x80, 0x90), 0xDE, 0xDF)], _BY_NAME),
 }
-"""By the first byte of the arguments: a MessagePack array, or a map."""
+"""The wrapper for each first byte of a MessagePack array or map."""
 
 _KEPT_BYTES_MAX = 1 << 20
 _MESSAGE_CHARACTERS_MAX = 10_000
 
 
 def call_blob(arguments: bytes, buffers: Sequence[Buffer] = ()) -> bytes:
-    """Return a client's arguments as the blob of a call.
+    """Wrap a client's arguments into the blob of a call.
 
-    Whatever else the bytes hold, nothing but these arguments can come of them: a blob with less or
-    more than one value between its head and its tail has no reader.
-
-    Raises SerializationError where they are neither a MessagePack array nor a map.
+    Malformed bytes cannot inject anything, because the decoder rejects a blob that does not have
+    exactly one value between the prefix and the suffix. Raises SerializationError if the arguments
+    are neither an array nor a map.
     """
-    around = _AROUND.get(arguments[:1])
-    if around is None:
+    wrapper = _AROUND.get(arguments[:1])
+    if wrapper is None:
         raise SerializationError(
             "arguments are a MessagePack array (by position) or a map (by name), and these begin"
             f" with {bytes(arguments[:1])!r}"
         )
     if len(buffers) > GATEWAY_BUFFERS_MAX:
         raise SerializationError(
-            f"a call with {len(buffers)} buffers, and {GATEWAY_BUFFERS_MAX} are the most: stack the"
-            " arrays"
+            f"a call has {len(buffers)} buffers, and the limit is {GATEWAY_BUFFERS_MAX}:"
+            " stack the arrays"
         )
-    before, after = around
-    return data_blob(before + arguments + after, buffers)
+    prefix, suffix = wrapper
+    return data_blob(prefix + arguments + suffix, buffers)
 
 
 class Results:
-    """Writes results, one after the other, with a packer that is made once."""
+    """Encodes results with a reusable packer."""
 
     def __init__(self) -> None:
         self.buffers: list[Buffer] = []
-        """Of the arrays in the value that pack() has returned last; for the caller to take."""
+        """The buffers of the arrays in the value that pack() encoded last."""
         self.pack = self._packer()
 
     def _packer(self) -> Callable[[Any], bytes]:
@@ -73,21 +71,19 @@ class Results:
         return pack
 
     def frames(self, value: Any) -> tuple[Buffer, ...]:
-        """Return a result as it is sent: MessagePack, and a frame for each array.
+        """Return a result as MessagePack, followed by a frame for each array.
 
-        Raises SerializationError where a part of it is no data; the message names its type.
+        Raises a SerializationError that names the type of any part that is not plain data.
         """
         try:
             packed = self.pack(value)
         except SerializationError:
             self.buffers = []
             raise
-        except (
-            Exception
-        ) as error:  # A class of the program's own may be a dict, and raise anything.
+        except Exception as error:  # A user's dict subclass may raise anything.
             self.buffers = []
             raise SerializationError(f"the result can't be sent as data: {error}") from error
-        if len(packed) > _KEPT_BYTES_MAX:  # The packer's own memory never shrinks.
+        if len(packed) > _KEPT_BYTES_MAX:  # The packer's buffer never shrinks.
             self.pack = self._packer()
         if not self.buffers:
             return (packed,)
@@ -95,7 +91,7 @@ class Results:
         return (packed, *buffers)
 
     def _other(self, part: Any) -> Any:
-        """Return what MessagePack has for a value that it does not know."""
+        """Convert a value that MessagePack does not support."""
         if isinstance(part, (set, frozenset)):
             return list(part)
         if type(part) is complex:
@@ -110,8 +106,8 @@ class Results:
             _refuse(part)
         if part.dtype.kind not in "biufcmMSU":
             raise SerializationError(
-                f"an array of dtype {part.dtype} is no data: return one of numbers, strings or"
-                " times, or a list"
+                f"an array of dtype {part.dtype} is not plain data: return an array of"
+                " numbers, strings or times, or a list"
             )
         flat = numpy.ascontiguousarray(part).reshape(-1)
         memory = flat.view(numpy.uint8).data if part.nbytes else b""
@@ -125,26 +121,24 @@ class Results:
 def _refuse(part: Any) -> NoReturn:
     if type(part) is int:
         raise SerializationError(
-            f"an int of {part.bit_length()} bits, and MessagePack has 64: return text or a float"
+            f"an int of {part.bit_length()} bits exceeds MessagePack's 64: return text or a float"
         )
     kind = type(part)
     if getattr(part, "tzinfo", kind) is None:
-        raise SerializationError(
-            f"{part!r} has no time zone, without which it is no data: give it one"
-        )
+        raise SerializationError(f"{part!r} has no time zone, so it can't be sent: give it one")
     raise SerializationError(
-        f"{kind.__module__}.{kind.__qualname__} is no data: return numbers, text, bytes, lists,"
-        " dicts or numpy arrays"
+        f"{kind.__module__}.{kind.__qualname__} is not plain data: return numbers, text,"
+        " bytes, lists, dicts or numpy arrays"
     )
 
 
 def error_map(error: BaseException) -> dict[str, str]:
-    """Return what a client is told of an error: its type and its message, and no traceback."""
+    """Return an error's type and message for a client, without the traceback."""
     if isinstance(error, TaskError):
-        # Itself, as the user's exception may have fields of these names.
+        # Use the TaskError itself, because the user's exception may shadow its fields.
         report: TaskError = vars(error).get("task_error", error)
         kind, _colon, line = report.summary.partition(": ")
-        if type(report.cause).__name__ != kind:  # Its class is one of the program's, and not here.
+        if type(report.cause).__name__ != kind:  # The user's exception class is not available here.
             return {"type": _sendable(kind), "message": _sendable(line)}
         assert report.cause is not None
         error = report.cause
@@ -156,5 +150,5 @@ def error_map(error: BaseException) -> dict[str, str]:
 
 
 def _sendable(text: str) -> str:
-    """Return text that every reader takes for UTF-8, and not a book."""
+    """Return the text truncated, and as valid UTF-8."""
     return text[:_MESSAGE_CHARACTERS_MAX].encode(errors="backslashreplace").decode()

@@ -1,21 +1,18 @@
-"""The machine that a process of zray runs on.
+"""The local host: its resources, and the files that a node keeps on it.
 
-What    What it offers, and where a node keeps its files there.
-Never   talks to a node.
-
-    resources.py          CPUs, memory and GPUs, as far as this process may use them
-    node_directory.py  whose a node's directory is, who runs in it, what the dead have left there
-    node_release.py    whether a running node is of an incompatible release
-    log_stream.py      timestamped lines in node.log
-    node_port.py       at which port other nodes reach the one in a directory
-    paths.py      names of files as text, and folders that sockets fit into
-    seed_addresses.py    where a cluster's GCS may be, when a node that somebody names is gone
-    backup_file.py     a backup of a cluster's tables as one file
-    fsync.py   names of files that outlive a loss of power
-    text_files.py      text files as editors, Windows and spreadsheets save them
-    thread_excepthook.py    no thread of ours dies alone in a process of a node
-    gitignore.py   what a folder's owner leaves out, as .gitignore says it
-    archives.py        folders and modules as one file, and folders again
-    requirements.py    pip requirements, rewritten to mean the same on every node
-    malloc_tuning.py    memory that this process has freed stays with it for the next use
+archives.py           Packs directories and modules into reproducible zip files.
+backup_file.py        The file format of a GCS backup.
+fsync.py              Makes directory entries durable.
+gitignore.py          Matches paths against gitignore patterns.
+log_stream.py         Timestamped lines in node.log.
+malloc_tuning.py      Makes malloc retain freed memory for reuse.
+node_directory.py     The ownership, lock and stale files of a node's directory.
+node_port.py          Remembers a node's port across restarts.
+node_release.py       Detects a running node of an incompatible release.
+paths.py              File names that are not UTF-8, and the length limit of socket paths.
+requirements.py       Rewrites pip requirements so that they mean the same on every node.
+resources.py          Detects the CPUs, memory and GPUs that this process may use.
+seed_addresses.py     Caches the addresses of a cluster's voters.
+text_files.py         Decodes text files that were saved by Windows tools.
+thread_excepthook.py  Exits the process when one of zray's threads crashes.
 """

@@ -1,9 +1,7 @@
-"""Folders and modules as one file that travels, and folders again.
+"""Packs the directories and modules of a runtime_env into zip files, and unpacks them.
 
-What    contents_of() lists what is to go, without what the folder's owner ignores; pack() makes a
-        zip file of it, the same bytes for the same contents, so that its hash names it. unpack()
-        makes the folder anew.
-Never   writes outside the folder that it is given, or opens what is no file.
+Packing is reproducible: the same contents give the same bytes, so an archive is identified by its
+hash. Only regular files are read, and unpacking never writes outside the target directory.
 """
 
 from __future__ import annotations
@@ -24,19 +22,19 @@ from .gitignore import Ignored
 
 _NEVER_SENT = (".git", ".venv", "venv", "__pycache__")
 _KEEPS_ALL = "RAY_RUNTIME_ENV_IGNORE_GITIGNORE"
-"""Ray's variable: 1 sends also what a .gitignore names."""
+"""Ray's variable: if it is 1, .gitignore files are not applied."""
 _EPOCH = (1980, 1, 1, 0, 0, 0)
-"""The first moment a zip file knows. When files were written would change their hash."""
+"""The earliest time that a zip file can store. Real modification times would change the hash."""
 _COPY_BYTES = 1 << 20
 _QUOTED = b"percent-encoded name"
-"""Comment of a zip entry whose name is not ASCII. File names are bytes; zip names are text."""
+"""The comment of a zip entry whose name is not ASCII. File names are bytes; zip names are text."""
 
 
 class Content(NamedTuple):
-    """A file, or an empty folder, that is to go."""
+    """A file or an empty directory to be packed."""
 
     name: str
-    """Where it will be, below the new folder; one of a folder ends with "/"."""
+    """The path inside the archive. A directory's path ends with "/"."""
     path: str
     mode: int
     nbytes: int
@@ -49,94 +47,101 @@ class _Patterns(NamedTuple):
     source: str
     """".gitignore", ".rayignore" or "excludes"."""
     place: str
-    """Of their directory, below the first one: "" or ending with "/"."""
+    """The patterns' directory, relative to the root: "" or a path that ends with "/"."""
     ignored: Ignored
 
 
 def contents_of(path: str, *, excludes: Iterable[str] = (), inside: str = "") -> list[Content]:
-    """Return what is in a folder, or the one file, in the order of names.
+    """Return the entries for a directory or a single file, sorted by name.
 
     Args:
-        path: of the folder or file. Links are followed.
-        excludes: patterns as in a .gitignore, for this folder. A file is left out if these,
-            the .gitignore files or the .rayignore files exclude it.
-        inside: name of a folder that all of it is to be in.
+        path: the directory or file. Symbolic links are followed.
+        excludes: gitignore patterns for this directory. A file is left out if these patterns, the
+            .gitignore files or the .rayignore files exclude it.
+        inside: the name of a top-level directory in which to put all entries.
 
-    Raises RuntimeEnvSetupError where it can't be read, or is over the limit.
+    Raises RuntimeEnvSetupError if the files cannot be read or exceed the size limit.
     """
-    start = f"{inside}/" if inside else ""
+    prefix = f"{inside}/" if inside else ""
     try:
         if os.path.isdir(path):
-            given = (re.sub(r"^(!?)\./", r"\1", each) for each in excludes)
-            own = _Patterns("excludes", "", Ignored((*_NEVER_SENT, *given)))
-            found = sorted(_below(path, start, "", [own], (os.path.realpath(path),)))
+            patterns = (re.sub(r"^(!?)\./", r"\1", each) for each in excludes)
+            base_patterns = _Patterns("excludes", "", Ignored((*_NEVER_SENT, *patterns)))
+            entries = sorted(_below(path, prefix, "", [base_patterns], (os.path.realpath(path),)))
         else:
-            found = [_content(start + os.path.basename(path), path, os.stat(path))]
+            entries = [_content(prefix + os.path.basename(path), path, os.stat(path))]
     except OSError as error:
-        at = error.filename or path
+        failed_path = error.filename or path
         raise RuntimeEnvSetupError(
-            f"{at} can't be sent to workers: {error.strerror}", option="runtime_env"
+            f"{failed_path} can't be sent to workers: {error.strerror}", option="runtime_env"
         ) from None
-    check_size(path, found)
-    return found
+    check_size(path, entries)
+    return entries
 
 
 def _below(
-    folder: str, start: str, place: str, ignored: list[_Patterns], above: tuple[str, ...]
+    directory: str,
+    prefix: str,
+    relative_dir: str,
+    ignored: list[_Patterns],
+    ancestors: tuple[str, ...],
 ) -> Iterator[Content]:
-    """Yield what is in a folder.
+    """Yield the entries below a directory.
 
     Args:
-        folder: its path.
-        start: what all names begin with.
-        place: of the folder, below the first one: "" or ending with "/".
+        prefix: the prefix of all entry names.
+        relative_dir: the directory's path relative to the root: "" or ending with "/".
         ignored: the patterns that apply, outermost first.
-        above: real paths of this folder and those around it: a link back would have no end.
+        ancestors: the real paths of this directory and its parents, to detect symlink cycles.
     """
-    ignored = [*ignored, *_ignore_files(folder, place)]
+    ignored = [*ignored, *_ignore_files(directory, relative_dir)]
     is_empty = True
-    with os.scandir(folder) as entries:
+    with os.scandir(directory) as entries:
         for entry in entries:
-            at = place + entry.name
-            is_folder = entry.is_dir()
-            if _is_ignored(at, ignored, is_folder=is_folder):
+            relative_path = relative_dir + entry.name
+            is_directory = entry.is_dir()
+            if _is_ignored(relative_path, ignored, is_folder=is_directory):
                 continue
-            if is_folder:
+            if is_directory:
                 real = os.path.realpath(entry.path)
-                if real in above:
+                if real in ancestors:
                     continue
                 is_empty = False
-                yield from _below(entry.path, start, f"{at}/", ignored, (*above, real))
+                yield from _below(
+                    entry.path, prefix, f"{relative_path}/", ignored, (*ancestors, real)
+                )
             elif entry.is_file():
                 is_empty = False
-                yield _content(start + at, entry.path, entry.stat())
-    if is_empty and start + place:
-        yield Content(start + place, folder, 0o755, 0, 0)
+                yield _content(prefix + relative_path, entry.path, entry.stat())
+    if is_empty and prefix + relative_dir:
+        yield Content(prefix + relative_dir, directory, 0o755, 0, 0)
 
 
-def _ignore_files(folder: str, place: str) -> Iterator[_Patterns]:
+def _ignore_files(directory: str, relative_dir: str) -> Iterator[_Patterns]:
     sources = [".rayignore"] if os.environ.get(_KEEPS_ALL) == "1" else [".rayignore", ".gitignore"]
     for source in sources:
-        if os.path.isfile(path := os.path.join(folder, source)):
+        if os.path.isfile(path := os.path.join(directory, source)):
             with open(path, "rb") as file:
                 lines = file.read().removeprefix(codecs.BOM_UTF8).split(b"\n")
-            yield _Patterns(source, place, Ignored(map(os.fsdecode, lines)))
+            yield _Patterns(source, relative_dir, Ignored(map(os.fsdecode, lines)))
 
 
-def _is_ignored(at: str, ignored: list[_Patterns], *, is_folder: bool) -> bool:
+def _is_ignored(relative_path: str, ignored: list[_Patterns], *, is_folder: bool) -> bool:
     """Return whether any source excludes a path. Within one source the innermost file decides."""
-    verdicts: dict[str, bool] = {}
+    by_source: dict[str, bool] = {}
     for patterns in ignored:
-        verdict = patterns.ignored.verdict(at[len(patterns.place) :], is_folder=is_folder)
-        if verdict is not None:
-            verdicts[patterns.source] = verdict
-    return any(verdicts.values())
+        is_match = patterns.ignored.verdict(
+            relative_path[len(patterns.place) :], is_folder=is_folder
+        )
+        if is_match is not None:
+            by_source[patterns.source] = is_match
+    return any(by_source.values())
 
 
-def _content(name: str, path: str, found: os.stat_result) -> Content:
-    if not stat.S_ISREG(found.st_mode):
-        raise OSError(0, "it is neither a file nor a folder", path)
-    return Content(name, path, found.st_mode & 0o755, found.st_size, found.st_mtime_ns)
+def _content(name: str, path: str, status: os.stat_result) -> Content:
+    if not stat.S_ISREG(status.st_mode):
+        raise OSError(0, "it is neither a file nor a directory", path)
+    return Content(name, path, status.st_mode & 0o755, status.st_size, status.st_mtime_ns)
 
 
 def check_size(path: str, contents: list[Content]) -> None:
@@ -154,7 +159,7 @@ def check_size(path: str, contents: list[Content]) -> None:
 
 
 def pack(contents: Iterable[Content], file: IO[bytes]) -> None:
-    """Write a zip file. It is not compressed: that would take longer than to send it."""
+    """Write a zip file, uncompressed because compressing would take longer than sending."""
     with zipfile.ZipFile(file, "w") as archive:
         for content in contents:
             entry = zipfile.ZipInfo(content.name, _EPOCH)
@@ -181,7 +186,7 @@ def _entries(archive: zipfile.ZipFile) -> list[zipfile.ZipInfo]:
 
 
 def check(file: IO[bytes], path: str) -> None:
-    """Raise RuntimeEnvSetupError where a zip file can't be unpacked, or would do harm."""
+    """Raise RuntimeEnvSetupError if a zip file is corrupt, too large or unsafe to unpack."""
     try:
         with zipfile.ZipFile(file) as archive:
             entries = _entries(archive)
@@ -192,22 +197,23 @@ def check(file: IO[bytes], path: str) -> None:
     for entry in entries:
         if entry.filename.startswith("/") or ".." in entry.filename.split("/"):
             raise RuntimeEnvSetupError(
-                f"{path} has a file {entry.filename!r}, which would lie outside its folder",
+                f"{path} has a file {entry.filename!r}, which would be unpacked outside its"
+                " directory",
                 option="runtime_env",
             )
     check_size(path, [Content(each.filename, path, 0, each.file_size, 0) for each in entries])
 
 
-def unpack(file: IO[bytes], folder: str) -> None:
-    """Make a new folder of a zip file.
+def unpack(file: IO[bytes], directory: str) -> None:
+    """Unpack a zip file into a new directory.
 
-    Raises RuntimeEnvSetupError as check() does, and OSError where there is no room.
+    Raises RuntimeEnvSetupError as validate() does, and OSError if the disk is full.
     """
     check(file, "an archive")
-    os.makedirs(folder)
+    os.makedirs(directory)
     with zipfile.ZipFile(file) as archive:
         for entry in _entries(archive):
-            # It makes files and folders only, also of links, and none above the folder.
-            made = archive.extract(entry, folder)
+            # extract() creates no symbolic links, and nothing outside the directory.
+            extracted = archive.extract(entry, directory)
             if entry.external_attr >> 16 & 0o100 and not entry.is_dir():
-                os.chmod(made, 0o755)
+                os.chmod(extracted, 0o755)

@@ -1,9 +1,4 @@
-"""The file of a backup: parts of bytes, whole or refused.
-
-What    BackupFile writes beside the name that the file is to have, and gives it that name when all
-        is on disk. The file says its format first, and ends with a checksum of all before that.
-Never   knows what a part has; leaves half a file under the name that was asked for.
-"""
+"""The file format of a GCS backup: a header, length-prefixed parts and a checksum."""
 
 from __future__ import annotations
 
@@ -25,20 +20,18 @@ _DIGEST_BYTES = 16
 
 
 class BackupFile:
-    """See the module's docstring. A context manager: what its end raises leaves no file.
+    """A context manager that writes a backup atomically, replacing any file at ``path``.
 
-    Args:
-        path: the name that it is to have; whatever has it now is replaced.
-
-    Raises OSError, as each method does.
+    The data goes to a temporary file, which finish() renames. Without finish(), no file is left
+    behind. All methods may raise OSError.
     """
 
     def __init__(self, path: str) -> None:
         self._path = os.path.abspath(path)
         self._beside = f"{self._path}.{os.getpid()}.part"
-        with contextlib.suppress(FileNotFoundError):  # Of a process that was killed.
+        with contextlib.suppress(FileNotFoundError):  # A killed process may have left it behind.
             os.unlink(self._beside)
-        # In a folder of all users somebody else may have made one, to read what comes into it.
+        # O_EXCL: in a shared directory, another user could create the file in order to read it.
         descriptor = os.open(self._beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         self._file = open(descriptor, "wb")  # noqa: SIM115 - closed by __exit__
         self._digest = blake2b(digest_size=_DIGEST_BYTES)
@@ -49,12 +42,12 @@ class BackupFile:
         self._file.write(data)
 
     def add(self, part: bytes) -> None:
-        """Add a part, which is not empty."""
+        """Append a part, which must not be empty."""
         self._write(_LENGTH.pack(len(part)))
         self._write(part)
 
     def finish(self) -> int:
-        """Bring all to disk under its name; returns how many bytes it has."""
+        """Sync the file, rename it into place, and return its size."""
         self._write(_LENGTH.pack(0))
         self._file.write(self._digest.digest())
         self._file.flush()
@@ -74,33 +67,30 @@ class BackupFile:
         trace: TracebackType | None,
     ) -> None:
         try:
-            self._file.close()  # Where the disk is full this fails as well.
+            self._file.close()  # This fails too if the disk is full.
         finally:
-            with contextlib.suppress(FileNotFoundError):  # It has its name.
+            with contextlib.suppress(FileNotFoundError):  # finish() has renamed it.
                 os.unlink(self._beside)
 
 
 def read_parts(path: str) -> list[bytes]:
-    """Return the parts of a backup.
-
-    Raises:
-        GcsError: it can't be read, is damaged, or of a newer release.
-    """
+    """Return a backup's parts. Raise GcsError if it is unreadable, corrupt or too new."""
     try:
         with open(path, "rb") as file:
             data = file.read()
     except OSError as error:
         raise GcsError(f"{path} can't be read: {error.strerror}") from error
     if not data.startswith(_MAGIC) or len(data) < _HEAD.size:
-        raise GcsError(f"{path} is no backup of zray's tables")
+        raise GcsError(f"{path} is not a backup of zray's tables")
     _magic, version = _HEAD.unpack_from(data)
     if version > VERSION:
         raise GcsError(
-            f"{path} has format {version}, and this release knows {VERSION}: take a newer release"
+            f"{path} has format {version}, and this release reads format {VERSION}: use a"
+            " newer release"
         )
     body, digest = data[:-_DIGEST_BYTES], data[-_DIGEST_BYTES:]
     if blake2b(body, digest_size=_DIGEST_BYTES).digest() != digest:
-        raise GcsError(f"{path} is damaged, or a part of it is missing: take another backup")
+        raise GcsError(f"{path} is damaged or truncated: use another backup")
     parts = []
     at = _HEAD.size
     while nbytes := _LENGTH.unpack_from(body, at)[0]:

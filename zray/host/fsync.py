@@ -1,8 +1,4 @@
-"""Names of files that outlive a loss of power.
-
-What    A new file, or one under another name, is there for good when its folder was synced.
-Never   syncs what is in a file.
-"""
+"""Makes directory entries durable, so that new and renamed files survive a power loss."""
 
 from __future__ import annotations
 
@@ -10,7 +6,7 @@ import os
 
 
 def sync_folder(path: str | os.PathLike[str]) -> None:
-    """Bring to disk which files a folder has."""
+    """Sync a directory's entries to disk. The contents of its files are not synced."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -19,7 +15,7 @@ def sync_folder(path: str | os.PathLike[str]) -> None:
 
 
 def make_folder(path: str, mode: int) -> None:
-    """Create a directory and its missing parents so that they survive a loss of power."""
+    """Create a directory and its missing parents durably."""
     existing = path = os.path.abspath(path)
     while not os.path.exists(existing):
         existing = os.path.dirname(existing)

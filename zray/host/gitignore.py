@@ -1,9 +1,7 @@
 """Matches paths against gitignore patterns, with the results that git gives.
 
-What    Ignored holds the patterns of one directory. pathspec translates each pattern; this module
-        adds what pathspec lacks: matching of bytes, POSIX character classes, and matching of one
-        entry without its descendants.
-Never   reads a file.
+pathspec translates each pattern. This module adds what pathspec lacks: matching of bytes, POSIX
+character classes, and matching of one entry without its descendants.
 """
 
 from __future__ import annotations
@@ -56,9 +54,7 @@ class Ignored:
     def verdict(self, path: str, *, is_folder: bool) -> bool | None:
         """Return whether a path is ignored, or None if no pattern matches it.
 
-        Args:
-            path: relative to the directory. The caller has checked its parent directories.
-            is_folder: whether the path is a directory.
+        The path is relative to the patterns' directory, and the caller has checked its parents.
         """
         text = _bytewise(path) + _END
         for rule in reversed(self._rules):
@@ -76,14 +72,16 @@ def _rule(line: str) -> _Rule | None:
 
     pattern = _bytewise(line).removesuffix("\n").removesuffix("\r").partition(_END)[0]
     pattern = re.sub(r"(?s)(\\.)| +\Z", r"\1", pattern)  # Drops unescaped trailing spaces.
-    folders_only = pattern.endswith("/")
+    directories_only = pattern.endswith("/")
     # A trailing ** needs a segment of its own in front of the end marker.
     pattern = re.sub(r"(?<=/)\*\*\Z", "**/*", pattern.removesuffix("/"))
     try:
         regex, ignores = GitIgnoreSpecPattern.pattern_to_regex(_TOKEN.sub(_plain, pattern) + _END)
     except ValueError:
         return None
-    return None if regex is None else _Rule(re.compile(regex, re.S), bool(ignores), folders_only)
+    return (
+        None if regex is None else _Rule(re.compile(regex, re.S), bool(ignores), directories_only)
+    )
 
 
 def _plain(token: re.Match[str]) -> str:

@@ -1,8 +1,8 @@
-"""Standard output and error of a node's processes: timestamped lines in node.log.
+"""The standard output and error of a node's processes, as timestamped lines in node.log.
 
 The node, its GCS and its zygote append to one file. Each writes whole lines, so that their output
-does not interleave. A full disk costs the lines and not the process: the stream counts the lost
-lines and reports them when it can write again.
+does not interleave. If the disk is full, the stream drops lines instead of raising, and reports
+their number when it can write again.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class LogStream(io.TextIOBase):
         self._descriptor = descriptor
         self._unfinished = _Unfinished()
         self.lost = 0
-        """Lines that could not be written since the last one that was."""
+        """The number of lines dropped since the last successful write."""
 
     def write(self, text: str) -> int:
         """Write the complete lines of `text`, and keep the rest."""
@@ -56,14 +56,12 @@ class LogStream(io.TextIOBase):
             self.lost += len(lines)
 
     def writable(self) -> bool:
-        """Return True."""
         return True
 
     def fileno(self) -> int:
-        """Return the descriptor."""
         return self._descriptor
 
 
 def install() -> None:
-    """Send what this process prints through log streams."""
+    """Replace sys.stdout and sys.stderr with log streams."""
     sys.stdout, sys.stderr = LogStream(1), LogStream(2)

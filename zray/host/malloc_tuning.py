@@ -1,9 +1,8 @@
-"""Memory that this process has freed stays with it for the next use.
+"""Makes malloc retain freed memory for reuse.
 
-What    keep_freed_memory(): glibc gives each block of 128 kB and more back to the system when it is
-        freed, and every page of the next one costs a fault: half the time of a result of 40 kB.
-Never   sets a limit that MALLOC_* or GLIBC_TUNABLES in the environment has set, or takes address
-        space ahead where a process may have only so much.
+glibc returns every freed block of 128 kB or more to the kernel, and each page of the next one then
+costs a page fault. That is half the cost of a 40 kB result. The tuning is skipped if the
+environment already tunes malloc or the process has a memory rlimit.
 """
 
 from __future__ import annotations
@@ -14,34 +13,34 @@ import resource
 from zray._syscalls import libc
 
 _LARGEST_BYTES = 32 * 1024 * 1024 - 64 * 1024
-"""glibc learns from blocks up to 32 MB."""
+"""glibc adapts its mmap threshold to freed blocks of up to 32 MB."""
 _KEPT_BYTES_MIN = 2 * _LARGEST_BYTES
-"""So much stays also where more than what is kept was free, and the rest was given back. More would
-have threads give back nothing: each of their heaps has 64 MB, and goes when others have as much."""
+"""The amount that remains after a trim. With more, threads would never release memory: each of
+their heaps has 64 MB, and is freed only if the other heaps have this much free."""
 _KEPT_BYTES_MAX = 1 << 30
 _GIVEN_BACK_BYTES = 32 * 1024 * 1024
-"""At a time: each time is a system call."""
+"""The minimum amount released at a time, because each release is a system call."""
 _M_TRIM_THRESHOLD, _M_TOP_PAD = -1, -2
 _LIMITS = ("MALLOC_TOP_PAD_", "MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_")
 
 
 def keep_freed_memory(nbytes: int = 0) -> None:
-    """Let malloc keep so much of what is free at the end of the heap, and 64 MB at least.
+    """Make malloc retain ``nbytes`` of free memory at the top of the heap, and at least 64 MB.
 
-    It learns what a process uses from the largest block that was freed, so one is that nobody has
-    touched. By that alone it keeps up to 64 MB, and where more is free gives back all of it: a
-    program that gets a thousand arrays at a time would fault in each of their pages every time.
+    glibc adapts its thresholds to the largest freed block, so this function frees a large untouched
+    one. That alone retains up to 64 MB, but releases everything once more is free, so a program
+    that gets a thousand arrays at a time would fault in all their pages each time.
     """
-    bytes(_LARGEST_BYTES)  # Where a limit was set, this teaches nothing.
-    mallopt = getattr(libc(), "mallopt", None)  # Other C libraries have limits of their own.
+    bytes(_LARGEST_BYTES)  # This has no effect if a threshold was set explicitly.
+    mallopt = getattr(libc(), "mallopt", None)  # Other C libraries may lack it.
     if mallopt is not None and not _is_limited():
-        kept_bytes = min(max(nbytes, _KEPT_BYTES_MIN), _KEPT_BYTES_MAX)
+        retained_bytes = min(max(nbytes, _KEPT_BYTES_MIN), _KEPT_BYTES_MAX)
         mallopt(_M_TOP_PAD, _KEPT_BYTES_MIN)
-        mallopt(_M_TRIM_THRESHOLD, kept_bytes + _GIVEN_BACK_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, retained_bytes + _GIVEN_BACK_BYTES)
 
 
 def _is_limited() -> bool:
-    """Whether somebody has decided how much this process keeps, or may have."""
+    """Return whether the user has tuned malloc or limited this process's memory."""
     limits = (resource.getrlimit(each)[0] for each in (resource.RLIMIT_AS, resource.RLIMIT_DATA))
     return (
         any(map(os.environ.get, _LIMITS))

@@ -1,7 +1,7 @@
-"""The directory of a node: whose it is, who runs in it, what the dead have left there.
+"""The ownership, the lock and the stale files of a node's directory.
 
-What    A node holds ``node.lock`` for as long as it lives, so whoever looks knows whether it does.
-Never   starts a node, or lets one into a directory that other users can write to.
+A node holds ``node.lock`` for as long as it runs, so the lock shows whether it is alive. A
+directory that other users can write to is refused.
 """
 
 from __future__ import annotations
@@ -23,58 +23,50 @@ from zray.protocol.limits import IPC_PATH_BYTES_MAX
 _LOCK = "node.lock"
 
 BREAKPOINT = ".breakpoint"
-"""A worker's pid with this is the socket at which breakpoint() waits for a debugger."""
+"""The suffix, after a worker's pid, of the socket at which breakpoint() waits for a debugger."""
 
 
 def report(directory: str) -> dict[str, Any]:
-    """Return what the node in ``directory`` has told of itself: its id, address, role.
-
-    Raises NodeStartError where none has.
-    """
+    """Return the node's node.json (id, address, role). Raise NodeStartError if there is none."""
     try:
         with open(os.path.join(directory, "node.json")) as file:
-            found: dict[str, Any] = json.load(file)
-            bytes.fromhex(found["node"])
+            contents: dict[str, Any] = json.load(file)
+            bytes.fromhex(contents["node"])
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise errors.NodeStartError(
             f"no node answers at {directory} ({error}): start one with `zray-node start --dir"
             f" {directory}`"
         ) from None
-    return found
+    return contents
 
 
 def new_process(directory: str) -> bytes:
-    """Return an id for a process that is to connect to the node in ``directory``.
-
-    Raises NodeStartError where no node has told of itself there.
-    """
+    """Return a new id for a process that connects to this node. Raises as read_report() does."""
     node = bytes.fromhex(report(directory)["node"])
     return guest_id(node, os.urandom(NODE_PREFIX_BYTES))
 
 
 def temporary_base() -> str:
-    """Return where the directories of embedded nodes are made."""
+    """Return the parent of the directories of embedded nodes."""
     return os.environ.get("ZRAY_TMPDIR") or tempfile.gettempdir()
 
 
 def default_directory() -> str:
-    """Return the directory of ``zray-node start`` where none is given: one a user.
+    """Return this user's default directory for ``zray-node start``.
 
-    Where no path of a socket fits into the folder for temporary files, it is in a shorter one.
+    If the temporary directory's path is too long for sockets, a shorter one is used.
     """
-    asked = os.environ.get("ZRAY_TMPDIR")
-    folders = [asked] if asked else temporary_folders()
-    paths = [os.path.join(folder, f"zray-node-{os.getuid()}") for folder in folders]
+    configured = os.environ.get("ZRAY_TMPDIR")
+    candidates = [configured] if configured else temporary_folders()
+    paths = [os.path.join(base, f"zray-node-{os.getuid()}") for base in candidates]
     return next((path for path in paths if is_text(path) and fits_sockets(path)), paths[0])
 
 
 def prepare(directory: str) -> str:
-    """Make the directory of a node that stays, or check the one that is there.
+    """Create or check the directory of a persistent node, and return its absolute path.
 
-    Returns its absolute path. Where a node of ours has been, others than its user have no rights
-    afterwards: Kubernetes gives those of a group to all of a volume that it mounts (fsGroup).
-
-    Raises NodeStartError where it cannot be used: not ours, open to others, or its path too long.
+    Raises NodeStartError if the directory belongs to another user, is writable by others, or has
+    too long a path.
     """
     path = os.path.abspath(directory)
     if not fits_sockets(path):
@@ -87,7 +79,7 @@ def prepare(directory: str) -> str:
         make_folder(path, 0o700)
     except OSError as error:
         raise errors.NodeStartError(
-            f"{path} cannot be made ({error.strerror}): choose another directory (--dir)"
+            f"{path} cannot be created ({error.strerror}): choose another directory (--dir)"
         ) from None
     _take_back(path)
     check_private(path)
@@ -95,23 +87,24 @@ def prepare(directory: str) -> str:
 
 
 def _take_back(path: str) -> None:
-    """Close a directory that was a node's to the group it was opened to.
+    """Remove group access from a directory that a node has used before.
 
-    Only its user and root can have opened it. One that all may write to is refused, as ever.
+    Kubernetes grants it to a whole volume on each mount (fsGroup). Only the owner or root can have
+    done that. A world-writable directory is still refused.
     """
     status = os.stat(path)
-    rights = stat.S_IMODE(status.st_mode)
-    if status.st_uid == os.getuid() and rights & 0o022 == 0o020 and was_a_node(path):
+    mode = stat.S_IMODE(status.st_mode)
+    if status.st_uid == os.getuid() and mode & 0o022 == 0o020 and was_a_node(path):
         os.chmod(path, 0o700)
         print(
-            f"{path} was open to group {status.st_gid}, as a volume is that was mounted for one; it"
-            " is this user's alone again",
+            f"{path} was open to group {status.st_gid}, probably because its volume was"
+            " mounted for that group; it is now private again",
             file=sys.stderr,
         )
 
 
 def check_private(path: str) -> None:
-    """Raise NodeStartError where others than this user could have put sockets into ``path``."""
+    """Raise NodeStartError if other users could have put sockets into ``path``."""
     status = os.stat(path)
     if not stat.S_ISDIR(status.st_mode):
         raise errors.NodeStartError(f"{path} is not a directory")
@@ -121,23 +114,24 @@ def check_private(path: str) -> None:
         )
     if status.st_mode & 0o022:
         if status.st_uid != os.getuid():
-            # The root of a volume that Kubernetes has mounted for a group (fsGroup).
+            # This is the root of a volume that Kubernetes has mounted for a group (fsGroup).
             raise errors.NodeStartError(
-                f"{path} belongs to root and can be written to by others: choose a folder in it,"
-                f" which the node makes (--dir {os.path.join(path, 'node')})"
+                f"{path} belongs to root and can be written to by others: choose a"
+                " subdirectory, which the node will create (--dir"
+                f" {os.path.join(path, 'node')})"
             )
         raise errors.NodeStartError(
             f"{path} can be written to by others: chmod 700 it, or choose another directory"
         )
 
 
-# -- who runs in it ----------------------------------------------------------------------------
+# -- the lock ------------------------------------------------------------------------------------
 
 
 def hold(directory: str) -> int:
-    """Take the directory for this process until it ends; returns the descriptor to keep open.
+    """Lock the directory for this process, and return the descriptor that must stay open.
 
-    Raises NodeStartError, naming the pid, where another node has it, or where it can't be written.
+    Raises NodeStartError if another node holds the lock or the directory cannot be written.
     """
     try:
         descriptor = os.open(
@@ -146,7 +140,7 @@ def hold(directory: str) -> int:
     except OSError as error:
         raise _unwritable(directory, error) from None
     try:
-        # flock and not a POSIX lock: it ends with the holder, whoever else opens and closes it.
+        # Unlike a POSIX lock, a flock survives when another descriptor of the file is closed.
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         pid = os.read(descriptor, 32).decode(errors="replace").strip()
@@ -156,7 +150,7 @@ def hold(directory: str) -> int:
             f" `zray-node stop --dir {directory}`, or choose another --dir"
         ) from None
     try:
-        # Over the last one's, which is as long: a full disk has room for it.
+        # Overwrite the previous pid, which has the same length, so this works on a full disk.
         os.pwrite(descriptor, b"%-20d\n" % os.getpid(), 0)
     except OSError as error:
         os.close(descriptor)
@@ -172,7 +166,7 @@ def _unwritable(directory: str, error: OSError) -> errors.NodeStartError:
 
 
 def holder_pid(directory: str) -> int | None:
-    """Return the pid of the node that runs in ``directory``, None where there is none."""
+    """Return the pid of the node that runs in ``directory``, or None."""
     try:
         descriptor = os.open(os.path.join(directory, _LOCK), os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -188,12 +182,11 @@ def holder_pid(directory: str) -> int | None:
 
 
 def was_a_node(directory: str) -> bool:
-    """Return whether a node has ever run in ``directory``."""
     return os.path.exists(os.path.join(directory, _LOCK))
 
 
 def last_words(directory: str) -> str:
-    """Return the end of the node's log where it ended with a traceback, as part of a reason."""
+    """Return the traceback at the end of the node's log as a suffix for an error, or ""."""
     try:
         with open(os.path.join(directory, "node.log"), errors="replace") as log:
             text = log.read()[-4000:]
@@ -204,7 +197,7 @@ def last_words(directory: str) -> str:
 
 
 def dead_files(directory: str) -> list[str]:
-    """Return the sockets, journals and report in ``directory``: of use to the living only."""
+    """Return the sockets, journals and report in ``directory``, which only a live node needs."""
     return [
         entry.path
         for entry in os.scandir(directory)
@@ -215,12 +208,12 @@ def dead_files(directory: str) -> list[str]:
 
 
 def remove_mailbox(directory: str, process: bytes) -> None:
-    """Remove the sockets of a process that is gone: one that was killed could not."""
+    """Remove the sockets of a dead process, which may have been killed before it could do so."""
     for suffix in ("", ".e"):
         path = os.path.join(directory, process.hex() + suffix)
         try:
             os.unlink(path)
         except FileNotFoundError:
             continue
-        except OSError as error:  # It is in nobody's way: no other process will have its name.
-            print(f"{path} is left behind: {error}", flush=True)
+        except OSError as error:  # It is harmless, because no other process will get this id.
+            print(f"{path} could not be removed: {error}", flush=True)

@@ -1,8 +1,4 @@
-"""At which port other nodes reach the one in a directory, also after it has ended.
-
-What    A node that is started again takes the port that it had, since others look for it there.
-Never   binds it.
-"""
+"""Remembers a node's port, so that it restarts where other nodes expect it."""
 
 from __future__ import annotations
 
@@ -12,7 +8,7 @@ _FILE = "node.port"
 
 
 def remember(directory: str, port: int) -> None:
-    """Write it down; raises OSError where the disk does not take it."""
+    """Save the port. Raises OSError if the write fails."""
     path = os.path.join(directory, _FILE)
     with open(f"{path}.new", "w") as file:
         file.write(f"{port}\n")
@@ -20,7 +16,7 @@ def remember(directory: str, port: int) -> None:
 
 
 def last(directory: str) -> int:
-    """Return the port of the last node in a directory, 0 where there was none."""
+    """Return the port of the last node in a directory, or 0."""
     try:
         with open(os.path.join(directory, _FILE)) as file:
             return int(file.read())

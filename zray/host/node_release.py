@@ -12,12 +12,12 @@ from .node_directory import holder_pid, report
 def other_release(directory: str) -> str | None:
     """Return the release of the node in `directory`, if it runs and this release cannot use it."""
     try:
-        found = report(directory)
+        node_report = report(directory)
     except errors.NodeStartError:
         return None
-    if found.get("protocol") == PROTOCOL_VERSION or holder_pid(directory) is None:
+    if node_report.get("protocol") == PROTOCOL_VERSION or holder_pid(directory) is None:
         return None
-    return str(found.get("release", "zray 0.1.0"))  # That release wrote neither field.
+    return str(node_report.get("release", "zray 0.1.0"))  # That release wrote neither field.
 
 
 def refuse_other_release(directory: str) -> None:

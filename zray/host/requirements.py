@@ -1,9 +1,8 @@
 """Rewrites pip requirements so that they mean the same on every node.
 
-What    Requirements reads requirements files by pip's rules. It inlines `-r` files, collects `-c`
-        files, and renames local wheels, projects and `--find-links` directories to paths that each
-        node creates inside the virtual environment (actors/runtime_env/pip_environments.py).
-Never   resolves or installs a package, or downloads a URL.
+Requirements reads requirements files by pip's rules. It inlines `-r` files, collects `-c` files,
+and renames local wheels, projects and `--find-links` directories to paths that each node creates
+inside the virtual environment (actors/runtime_env/pip_environments.py).
 """
 
 from __future__ import annotations
@@ -77,13 +76,12 @@ class Requirements:
         self._open: list[str] = []
 
     def of_file(self, path: str, *, inline: bool = True) -> list[str]:
-        """Return the rewritten lines of a requirements file."""
-        whole = os.path.abspath(os.path.expanduser(path))
+        absolute = os.path.abspath(os.path.expanduser(path))
         try:
-            if whole in self._open:
-                raise ValueError("it names itself")
-            text = _decode(Path(whole).read_bytes())
-            self._open.append(whole)
+            if absolute in self._open:
+                raise ValueError("it includes itself")
+            text = _decode(Path(absolute).read_bytes())
+            self._open.append(absolute)
             lines = self.of_lines(text.splitlines(), inline=inline)
         except RuntimeEnvSetupError:
             raise
@@ -199,8 +197,10 @@ def _path_of(location: str) -> str:
     return os.path.expanduser(location)
 
 
-def _existing(location: str, folders: Iterable[str]) -> str | None:
-    paths = (os.path.abspath(os.path.join(folder, _path_of(location))) for folder in folders)
+def _existing(location: str, directories: Iterable[str]) -> str | None:
+    paths = (
+        os.path.abspath(os.path.join(directory, _path_of(location))) for directory in directories
+    )
     return next(filter(os.path.exists, paths), None)
 
 

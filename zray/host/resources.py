@@ -1,11 +1,11 @@
-"""What this machine offers: CPUs, memory and GPUs, as far as this process may use them.
+"""Detects the CPUs, memory and GPUs that this process may use.
 
-What    CPUs: the least of affinity, count and cgroup quota. Memory: the least of the machine's and
-        the cgroup's. GPUs: those whose device file is here and that CUDA_VISIBLE_DEVICES lets
-        through. cgroup v1 and v2, from the process's own group up to the root.
-Never   hangs: a GPU driver that does not answer costs GPU_QUERY_TIMEOUT_S. Never raises because a
-        file is missing or odd: what cannot be read sets no limit. `root` is where files are looked
-        for, so that a test can build a machine out of a folder.
+CPUs are limited by the affinity mask and the cgroup quota, and memory by the host and the cgroup
+limit. Both cgroup v1 and v2 are read, from the process's own group up to the root. A GPU counts if
+its device file exists and CUDA_VISIBLE_DEVICES includes it.
+
+A missing or malformed file sets no limit, and an unresponsive GPU driver delays detection by at
+most GPU_QUERY_TIMEOUT_S. The `root` parameters let tests substitute a fake file system.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from zray.store.available_memory import cgroup_folders, read_text
 
 GPU_QUERY_TIMEOUT_S = 3.0
 _DEVICES_MAX = 1024
-"""A custom resource with the name of a kind of device, and more of it, is an amount."""
+"""A custom resource that is named after a device type counts as a plain amount above this."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeResources:
-    """What a node offers: units of 1/10000 by name, and how CUDA_VISIBLE_DEVICES names its GPUs.
+    """A node's resources in units of 1/10000, and its GPUs' CUDA_VISIBLE_DEVICES entries.
 
-    Devices of other kinds follow these, as "TPU:0".
+    In ``gpu_ids``, other devices follow the GPUs, in the form "TPU:0".
     """
 
     total: Mapping[str, int]
@@ -50,19 +50,17 @@ def node_resources(
     environ: Mapping[str, str] = os.environ,
     root: str | Path = "/",
 ) -> NodeResources:
-    """Return what a node offers: what is given, and what is detected where nothing is given.
+    """Return a node's resources, detecting those that are not given.
 
     Args:
-        num_cpus: CPUs, possibly more than there are.
-        num_gpus: GPUs, a whole number. More than are detected is allowed, for tests on machines
-            without any, unless CUDA_VISIBLE_DEVICES says how many there are.
-        memory: bytes that tasks and actors may ask for.
-        resources: amounts of custom resources by name.
-        object_store_bytes: size of the object store, taken off the detected memory.
-        environ: environment variables.
-        root: where the machine's files are looked for.
+        num_cpus: the CPUs to offer, which may exceed the real number.
+        num_gpus: a whole number of GPUs. It may exceed the detected number, for tests, unless
+            CUDA_VISIBLE_DEVICES is set.
+        memory: the bytes that tasks and actors may request.
+        resources: the amounts of custom resources, by name.
+        object_store_bytes: the size of the object store, which is subtracted from detected memory.
 
-    Raises OptionError for a value that is no amount, or more GPUs than are visible.
+    Raises OptionError for an invalid amount, or for more GPUs than are visible.
     """
     offered: dict[str, Any] = {
         "num_cpus": num_cpus if num_cpus is not None else detect_cpus(root=root),
@@ -86,13 +84,10 @@ def node_resources(
 
 
 def detect_cpus(*, root: str | Path = "/", cpu_count: int | None = None) -> int:
-    """Return how many CPUs this process may use, at least 1.
+    """Return the number of CPUs that this process may use, at least 1.
 
-    A cgroup quota of 2.5 CPUs counts as 2: a third busy process would stall all three.
-
-    Args:
-        root: where cgroup files are looked for.
-        cpu_count: CPUs of the machine that the process may run on; None is ask the system.
+    A cgroup quota of 2.5 CPUs counts as 2, because a third busy process would throttle all three.
+    ``cpu_count`` overrides the affinity mask.
     """
     if cpu_count is None:
         # macOS has no affinity.
@@ -110,7 +105,7 @@ def detect_cpus(*, root: str | Path = "/", cpu_count: int | None = None) -> int:
 
 
 def detect_memory_bytes(*, root: str | Path = "/") -> int:
-    """Return how many bytes this process may use: the machine's, or the least of its cgroups'."""
+    """Return the host's memory or the lowest cgroup limit, whichever is less."""
     limits = [int(text) for text in _meminfo_total(Path(root)) if _is_count(text)]
     limits = [kibibytes * 1024 for kibibytes in limits]
     if not limits:
@@ -119,14 +114,14 @@ def detect_memory_bytes(*, root: str | Path = "/") -> int:
         limits = [int(psutil.virtual_memory().total)]
     for group in cgroup_folders(Path(root), "memory"):
         text = read_text(group / "memory.max") or read_text(group / "memory.limit_in_bytes")
-        # A cgroup v1 without a limit says 2**63 less a page, which `min` ignores.
+        # An unlimited cgroup v1 reports 2**63 minus a page, which `min` ignores.
         if _is_count(text):
             limits.append(int(text))
     return min(limits)
 
 
 def mappable_bytes() -> int:
-    """Return how large a file a process may make and map (ulimit -f, -v): sys.maxsize: any."""
+    """Return the largest file that can be created and mapped (ulimit -f, -v), or sys.maxsize."""
     limits = (resource.getrlimit(each)[0] for each in (resource.RLIMIT_AS, resource.RLIMIT_FSIZE))
     return min((each for each in limits if each != resource.RLIM_INFINITY), default=sys.maxsize)
 
@@ -154,7 +149,7 @@ def detect_gpus(
 def _given_gpus(
     count: float, detected: tuple[str, ...], environ: Mapping[str, str]
 ) -> tuple[str, ...]:
-    """Return ids for as many GPUs as the user says there are."""
+    """Return ids for the number of GPUs that the user has specified."""
     if count != int(count):
         raise OptionError(f"a node's num_gpus={count} must be a whole number", option="num_gpus")
     visible = _visible_gpus(environ)
@@ -170,7 +165,7 @@ def _given_gpus(
 
 
 def _devices(kind: str, count: float, environ: Mapping[str, str]) -> list[str]:
-    """Return ids for the devices that a custom resource stands for; none where it is an amount."""
+    """Return the device ids for a custom resource, or [] if it is a plain amount."""
     if kind not in VISIBLE or count != int(count) or count > _DEVICES_MAX:
         return []
     names = [each.strip() for each in environ.get(VISIBLE[kind], "").split(",")]
@@ -186,7 +181,7 @@ def _devices(kind: str, count: float, environ: Mapping[str, str]) -> list[str]:
 
 
 def _visible_gpus(environ: Mapping[str, str]) -> tuple[str, ...] | None:
-    """Return the distinct entries of CUDA_VISIBLE_DEVICES, or None where it is not set."""
+    """Return the distinct entries of CUDA_VISIBLE_DEVICES, or None if it is not set."""
     text = environ.get("CUDA_VISIBLE_DEVICES")
     if text is None:
         return None
@@ -209,24 +204,21 @@ def _device_of(entry: str, uuids: list[str]) -> int | str | None:
 
 
 def _gpus_of_driver(root: Path) -> list[str]:
-    """Return the UUIDs of the driver's GPUs by PCI address, asking no process.
+    """Return the UUIDs of the driver's GPUs in PCI address order, without a subprocess.
 
-    Inside a container the driver may list GPUs of the host whose device file is not here.
+    In a container, the driver may also list GPUs of the host whose device files are absent.
     """
     uuids: list[str] = []
     for information in sorted((root / "proc/driver/nvidia/gpus").glob("*/information")):
         lines = (line.partition(":") for line in read_text(information).splitlines())
-        told = {key.strip(): value.strip() for key, _, value in lines}
-        if (root / f"dev/nvidia{told.get('Device Minor', '?')}").exists():
-            uuids.append(told.get("GPU UUID", ""))
+        fields = {key.strip(): value.strip() for key, _, value in lines}
+        if (root / f"dev/nvidia{fields.get('Device Minor', '?')}").exists():
+            uuids.append(fields.get("GPU UUID", ""))
     return uuids
 
 
 def _gpus_of_nvidia_smi(environ: Mapping[str, str]) -> list[str]:
-    """Return the UUIDs that nvidia-smi lists, for systems such as WSL without the driver's files.
-
-    Costs a process where nvidia-smi is installed, and a search of PATH where it is not.
-    """
+    """Return the UUIDs that nvidia-smi lists, for systems such as WSL without driver files."""
     import shutil
 
     program = shutil.which("nvidia-smi", path=environ.get("PATH", ""))
@@ -243,7 +235,7 @@ def _gpus_of_nvidia_smi(environ: Mapping[str, str]) -> list[str]:
         listed, _ = child.communicate(timeout=GPU_QUERY_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         child.kill()
-        # A child stuck in the driver does not even die of SIGKILL. Waiting for it would hang.
+        # A child that is stuck in the driver survives SIGKILL, so do not wait for long.
         try:
             child.wait(timeout=1.0)
         except subprocess.TimeoutExpired:
@@ -255,9 +247,9 @@ def _gpus_of_nvidia_smi(environ: Mapping[str, str]) -> list[str]:
 
 
 def _checked(name: str, value: Any) -> Any:
-    """Return a value of `node_resources`, or raise OptionError that names it."""
+    """Validate an argument of `node_resources`, or raise an OptionError that names it."""
     check = custom_resources if name == "resources" else amount
-    # A node may have any number of GPUs; the rule that more than one are whole is a request's.
+    # The rule that an amount above one GPU must be whole applies only to requests.
     checked_as = "" if name == "num_gpus" else name
     try:
         return check(checked_as, value)
@@ -266,12 +258,12 @@ def _checked(name: str, value: Any) -> Any:
 
 
 def _meminfo_total(root: Path) -> Iterator[str]:
-    """Yield the machine's memory in KiB, if /proc tells it."""
+    """Yield the host's memory in KiB, if /proc reports it."""
     for line in read_text(root / "proc/meminfo").splitlines():
         if line.startswith("MemTotal:"):
             yield line.split()[1]
 
 
 def _is_count(text: str) -> bool:
-    """A number above zero; "max", "-1" and "" say that there is no limit."""
+    """Return whether this is a positive number. "max", "-1" and "" mean no limit."""
     return text.isdigit() and int(text) > 0

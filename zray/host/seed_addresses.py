@@ -1,9 +1,7 @@
-"""Where the GCS of a cluster may be, when the node that somebody was told of is gone.
+"""Caches the addresses of a cluster's voters, in its key directory.
 
-What    remember() writes beside a cluster's keys where its voters are, recall() reads it for who
-        starts later: a driver, a node that joins again. Those that were voters once stay on the
-        list, so that their addresses still name the cluster.
-Never   says who leads, or whether anybody is there.
+A driver or node that starts later can thus find the cluster even if the node at its configured
+address is gone. Former voters stay in the list, so that their addresses still identify the cluster.
 """
 
 from __future__ import annotations
@@ -17,36 +15,29 @@ _NAME = "voters.json"
 _ADDRESSES_MAX = 32
 
 
-def remember(folder: str, voters: Sequence[str]) -> None:
-    """Write down the voters' addresses, those known before behind them.
-
-    Args:
-        folder: of the cluster's keys.
-        voters: "tcp://HOST:PORT" each.
-
-    Raises OSError where the folder can't be written.
-    """
-    before = recall(folder)
+def remember(key_directory: str, voters: Sequence[str]) -> None:
+    """Save the voters' addresses ahead of the known ones. Raises OSError if the write fails."""
+    before = recall(key_directory)
     known = list(dict.fromkeys((*voters, *before)))[:_ADDRESSES_MAX]
     if known == before:
         return
-    with tempfile.NamedTemporaryFile("w", dir=folder, delete=False) as file:  # Of mode 0600.
+    # The file has mode 0600.
+    with tempfile.NamedTemporaryFile("w", dir=key_directory, delete=False) as file:
         json.dump(known, file)
-    os.replace(file.name, os.path.join(folder, _NAME))
+    os.replace(file.name, os.path.join(key_directory, _NAME))
 
 
-def recall(folder: str, of: Iterable[str] | None = None) -> list[str]:
-    """Return where the cluster's voters were last, and before.
+def recall(key_directory: str, matching: Iterable[str] | None = None) -> list[str]:
+    """Return the addresses of the current and former voters, newest first.
 
     Args:
-        folder: of the cluster's keys.
-        of: addresses of nodes; where none of them is on the list it is of another cluster, and
-            nothing is returned. None: whatever it is.
+        matching: addresses of nodes. If none of them is in the list, the list belongs to another
+            cluster and the result is empty.
     """
     try:
-        with open(os.path.join(folder, _NAME)) as file:
-            found = json.load(file)
+        with open(os.path.join(key_directory, _NAME)) as file:
+            stored = json.load(file)
     except (OSError, ValueError):
         return []
-    known = [each for each in found if isinstance(each, str)] if isinstance(found, list) else []
-    return known if of is None or not set(of).isdisjoint(known) else []
+    known = [each for each in stored if isinstance(each, str)] if isinstance(stored, list) else []
+    return known if matching is None or not set(matching).isdisjoint(known) else []

@@ -1,8 +1,4 @@
-"""Text files as editors, Windows and spreadsheets save them.
-
-What    One text for what people mean: without a byte-order mark and no-break spaces.
-Never   guesses an encoding: what is not UTF-8 is refused, and the error says how to save it.
-"""
+"""Decodes UTF-8 text files, tolerating the byte order marks and no-break spaces of editors."""
 
 from __future__ import annotations
 
@@ -12,10 +8,7 @@ _NO_BREAK = dict.fromkeys(map(ord, "\u00a0\u202f\u2007"), " ")
 
 
 def text_of(data: bytes) -> str:
-    """Return the text of a file.
-
-    Raises ValueError, which says how to save it, where it is in another encoding.
-    """
+    """Return a file's text. For another encoding, raise a ValueError that says how to fix it."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         raise ValueError("it is in UTF-16: save it as UTF-8")
     try:

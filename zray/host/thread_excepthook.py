@@ -1,8 +1,7 @@
-"""No thread of zray's dies alone in a process of a node: the process ends with it, and says why.
+"""Exits the process when one of zray's threads crashes.
 
-What    guard_threads() takes the place of Python's hook for what a thread has not caught. Without
-        it a node would go on that spills nothing, or a worker that hears nothing of its node.
-Never   ends a process for a thread of the user's.
+Otherwise a node would carry on without its spill thread, or a worker without its connection to the
+node. Crashes of user threads are left to the previous hook.
 """
 
 from __future__ import annotations
@@ -13,13 +12,13 @@ import threading
 import traceback
 
 _OWN = ("zray-", "prefault", "gcs-sync")
-"""How the names of zray's threads begin."""
+"""The name prefixes of zray's threads."""
 _STATUS = 70
 """EX_SOFTWARE."""
 
 
 def guard_threads() -> None:
-    """End this process, with a traceback on stderr, when a thread of zray's dies of an error."""
+    """Install the threading.excepthook that prints the traceback and exits."""
     default = threading.excepthook
 
     def ended(uncaught: threading.ExceptHookArgs) -> None:
@@ -29,7 +28,7 @@ def guard_threads() -> None:
             return
         traceback.print_exception(uncaught.exc_value)
         why = f"{uncaught.exc_type.__name__}: {uncaught.exc_value}"
-        print(f"zray: thread {thread.name} died, and its process ends: {why}", file=sys.stderr)
+        print(f"zray: thread {thread.name} died, so its process exits: {why}", file=sys.stderr)
         for stream in (sys.stdout, sys.stderr):
             if stream is not None and not stream.closed:
                 stream.flush()

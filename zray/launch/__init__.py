@@ -1,12 +1,11 @@
-"""Nodes as processes, and how to find them.
+"""Starts node processes and finds running ones, for init(), `zray-node` and tests.
 
-What    Settings in, a node that runs out; for init(), for `zray-node`, for tests.
-Never   is imported by a node or a worker.
+Nodes and workers do not import this package.
 
-    config.py  settings: arguments, ZRAY_* variables and files, in this order
-    discovery.py         where a driver goes: to a node that runs here, or to one of its own
-    nodes.py          starts a node process and waits until it is ready
-    node_address.py   which node an address means
-    admin_client.py       looks at a node, or stops it, without being a driver of it
-    preflight.py   what a program has done to its process before init(), and may stand in the way
+    admin_client.py  Inspects or stops a node without becoming its driver.
+    config.py        Resolves settings from arguments, ZRAY_* variables and files.
+    discovery.py     Decides whether a driver connects to a running node or starts its own.
+    node_address.py  Resolves an address to a node's directory or to a cluster.
+    nodes.py         Starts a node process and waits until it is ready.
+    preflight.py     Checks that the calling process can run zray.
 """

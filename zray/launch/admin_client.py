@@ -1,8 +1,7 @@
-"""Look at a node, or stop it, without being a driver of it.
+"""Inspects or stops a node without becoming its driver.
 
-What    Observer asks a node's INSPECT questions over unix streams. It is no job, runs nothing and
-        holds nothing, so a node does not change by being looked at.
-Never   imports zmq: `zray-node status` answers in a tenth of a second.
+An AdminClient is not a job and holds no references, so inspecting a node does not change it. The
+module must not import zmq, so that `zray-node status` answers within a tenth of a second.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ _POLL_S = 0.01
 
 
 class Observer:
-    """A connection to the node in ``directory``. A context manager.
+    """A connection to the node in ``directory``, usable as a context manager.
 
     Raises:
-        NodeStartError: nobody answers there.
-        NodeDiedError: the node went away, or did not answer within 10 s.
+        NodeStartError: no node answers there.
+        NodeDiedError: the node died, or did not reply within 10 s.
     """
 
     def __init__(self, directory: str) -> None:
@@ -39,7 +38,7 @@ class Observer:
             try:
                 self._lifeline, self._calls = _connected(directory)
             except errors.NodeStartError:
-                # One that begins another life has its directory, and answers in a moment.
+                # A restarting node still holds its directory's lock, and will answer shortly.
                 if holder_pid(directory) is None or time.monotonic() > deadline:
                     raise
                 time.sleep(_POLL_S)
@@ -47,28 +46,27 @@ class Observer:
                 return
 
     def ask(self, what: str, **arguments: Any) -> Any:
-        """Return the answer to one question of brokers/state_api/node_status.py, as plain types."""
+        """Run an INSPECT query (brokers/state_api/node_status.py), and return its result."""
         return self._request(messages.INSPECT, what, arguments)
 
     def voters(self, op: str = "list", node: bytes | None = None) -> list[dict[str, Any]]:
-        """Return who shares the cluster's tables; before that "add", "remove" or "lead".
+        """Optionally change the GCS voters, and return them.
 
         Args:
-            op: see above.
-            node: beside which the one is that is to share them too, or no more, or is to lead. A
-                dead node's is named by its own id.
+            op: "list", "add", "remove" or "lead".
+            node: the node whose voter is added, removed or made the leader. The voter of a dead
+                node is named by its own id.
         """
-        found: list[dict[str, Any]] = self._request(messages.VOTERS, op, node)
-        return found
+        rows: list[dict[str, Any]] = self._request(messages.VOTERS, op, node)
+        return rows
 
-    def backup(self, place: bytes) -> tuple[bytes, bytes]:
-        """Return where the next part of the cluster's tables begins, and this part.
+    def backup(self, cursor: bytes) -> tuple[bytes, bytes]:
+        """Return the next cursor and one part of a backup of the GCS tables.
 
-        Args:
-            place: b"" for the first part; after the last one b"" is returned.
+        Pass b"" to get the first part. The returned cursor is b"" after the last part.
         """
-        following, part = self._request(messages.BACKUP, place)
-        return following, part
+        next_cursor, part = self._request(messages.BACKUP, cursor)
+        return next_cursor, part
 
     def _request(self, kind: int, *fields: Any) -> Any:
         try:
@@ -91,21 +89,20 @@ class Observer:
         return value
 
     def stop(self, reason: str) -> None:
-        """Ask the node to end; returns when it has begun to, at the latest after 10 s."""
+        """Ask the node to stop, and wait up to 10 s until it begins to."""
         self._calls.send(frames.pack(messages.STOP, reason))
-        # Closing our lifeline at once could overtake the question, which ends with us.
+        # If the control channel closed at once, the node could drop the request unread.
         with contextlib.suppress(OSError):
             self._calls.receive()
 
     def drain(self, node: bytes, timeout_s: float, *, force: bool) -> None:
-        """Ask that a node leave its cluster; "nodes" tells how far that is."""
+        """Ask a node to leave its cluster. The "nodes" query shows the progress."""
         self._calls.send(frames.pack(messages.DRAIN_NODE, node, timeout_s, force))
-        # As in stop(): an answer says that it has heard us. With nothing to lose it ends before.
+        # As in stop(), a reply confirms the request. A node with nothing to drain exits first.
         with contextlib.suppress(errors.NodeDiedError):
             self.ask("totals")
 
     def close(self) -> None:
-        """Disconnect."""
         self._lifeline.close()
         self._calls.close()
 
@@ -117,16 +114,16 @@ class Observer:
 
 
 def _connected(directory: str) -> list[unix_stream.Channel]:
-    """Return the two streams of an observer; raises NodeStartError where nobody answers."""
+    """Open the control channel and the RPC stream. Raise NodeStartError if no node answers."""
     path = os.path.join(directory, "node.sock")
-    identity = new_process(directory)
+    process_id = new_process(directory)
     streams: list[unix_stream.Channel] = []
     try:
         for role in ("observer", "calls"):
             stream = unix_stream.connect(path)
             streams.append(stream)
             stream.socket.settimeout(_TIMEOUT_S)
-            stream.send(frames.pack(messages.HELLO, identity, role, os.getpid(), {}))
+            stream.send(frames.pack(messages.HELLO, process_id, role, os.getpid(), {}))
             if role == "observer" and stream.receive() is None:
                 raise ConnectionResetError("it closed the connection")
     except OSError as error:

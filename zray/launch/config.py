@@ -1,10 +1,8 @@
-"""Settings of a driver and a node: arguments, ZRAY_* variables and files, in this order.
+"""Resolves the settings of drivers and nodes from arguments, ZRAY_* variables and files.
 
-What    One table of settings. resolve() fills what the code and the command line leave open from
-        the environment, then from zray.toml or [tool.zray] of pyproject.toml, then from the user's
-        own file, and checks all.
-Never   starts anything, or passes over a name it does not know.
-Spec    docs/how-to/configure.md.
+Arguments take precedence over the environment, then come zray.toml or [tool.zray] in
+pyproject.toml, and finally the user's own file. Every value is validated, and an unknown name is an
+error.
 """
 
 from __future__ import annotations
@@ -39,21 +37,21 @@ LINEAGE_BYTES_MIN = 1 << 20
 _BYTES = re.compile(r"(\d+(?:\.\d+)?)\s*(?:([kmgt])(i?)b?|b)?", re.IGNORECASE)
 _ADDRESS = re.compile(r"(?:(?:tcp|zray)://)?(\[[0-9a-fA-F:.%]+\]|[^\s:/\[\]]+):(\d{1,5})")
 _ADVERTISED = re.compile(
-    r"[0-9a-fA-F:.]+:[0-9a-fA-F:.]*:[0-9a-fA-F:.]*"  # IPv6 without brackets, and so without port.
+    r"[0-9a-fA-F:.]+:[0-9a-fA-F:.]*:[0-9a-fA-F:.]*"  # A bare IPv6 address has no port.
     r"|(?:\[[0-9a-fA-F:.]+\]|[^\s:/\[\]]+)(?::(?P<port>\d{1,5}))?"
 )
 _FILES = ("zray.toml", "pyproject.toml")
 _OTHER_VARIABLES = {"ZRAY_CONFIG", "ZRAY_TMPDIR", "ZRAY_JOB_ID", "ZRAY_WORKER_ID", "ZRAY_PYTHON"}
-"""The file to read instead; where embedded nodes live; set in workers; read by scripts/."""
+"""ZRAY_* variables that are not settings."""
 
 
 def byte_count(_name: str, value: Any) -> int:
-    """A number of bytes, or a string such as "4GiB" or "500 MB"."""
+    """Parse a number of bytes, or a string such as "4GiB" or "500 MB"."""
     if isinstance(value, str):
-        found = _BYTES.fullmatch(value.strip())
-        if found is None:
+        match = _BYTES.fullmatch(value.strip())
+        if match is None:
             raise WrongValueError('it must be a number of bytes, such as 1000000000 or "4GiB"')
-        number, unit, binary = found.groups()
+        number, unit, binary = match.groups()
         step = 1024 if binary else 1000
         return _countable(float(number) * step ** (" kmgt".index(unit.lower()) if unit else 0))
     if isinstance(value, bool) or not isinstance(value, (int, float)):
@@ -64,7 +62,7 @@ def byte_count(_name: str, value: Any) -> int:
 
 
 def _countable(nbytes: float) -> int:
-    if not nbytes <= _BYTES_MAX:  # Nor is what is no number.
+    if not nbytes <= _BYTES_MAX:  # This also rejects NaN.
         raise WrongValueError(f"it must be {_BYTES_MAX >> 40} TiB or less")
     return int(nbytes)
 
@@ -107,18 +105,18 @@ def _amount(name: str, value: Any) -> float:
     return amount(name, value)
 
 
-def _seconds(least_s: float, most_s: float) -> Callable[[str, Any], float]:
-    """Return the check of a duration within these bounds."""
+def _seconds(min_s: float, max_s: float) -> Callable[[str, Any], float]:
+    """Return a validator for a duration within these bounds."""
 
     def check(_name: str, value: Any) -> float:
-        text = f"it must be a number of seconds from {least_s:g} to {most_s:g}"
+        text = f"it must be a number of seconds from {min_s:g} to {max_s:g}"
         if isinstance(value, bool) or not isinstance(value, (int, float, str)):
             raise WrongTypeError(text)
         try:
             seconds = float(value)
         except ValueError:
             raise WrongValueError(text) from None
-        if not least_s <= seconds <= most_s:
+        if not min_s <= seconds <= max_s:
             raise WrongValueError(text)
         return seconds
 
@@ -126,9 +124,9 @@ def _seconds(least_s: float, most_s: float) -> Callable[[str, Any], float]:
 
 
 def _boolean(name: str, value: Any) -> bool:
-    words = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
-    if isinstance(value, str) and value.lower() in words:
-        return words[value.lower()]
+    spellings = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
+    if isinstance(value, str) and value.lower() in spellings:
+        return spellings[value.lower()]
     return boolean(name, value)
 
 
@@ -142,13 +140,13 @@ def _labels(_name: str, value: Any) -> dict[str, str]:
         pairs = [pair.partition("=") for pair in value.split(",")]
         if not all(key.strip() and equals for key, equals, _ in pairs):
             raise WrongValueError("it must be names and values, such as zone=a,disk=ssd")
-        if any("=" in word for _, _, word in pairs):
+        if any("=" in item for _, _, item in pairs):
             raise WrongValueError("it must have commas between its pairs: zone=a,disk=ssd")
-        value = {key.strip(): word.strip() for key, _, word in pairs}
+        value = {key.strip(): item.strip() for key, _, item in pairs}
     if not isinstance(value, Mapping) or not all(
-        isinstance(word, str) for pair in value.items() for word in pair
+        isinstance(item, str) for pair in value.items() for item in pair
     ):
-        raise WrongValueError('it must be strings by name, such as {"zone": "a"}')
+        raise WrongValueError('it must be a dict of strings, such as {"zone": "a"}')
     return dict(value)
 
 
@@ -160,40 +158,40 @@ def _port(name: str, value: Any) -> int:
             raise WrongValueError(f"it must be a number, not {value!r}") from None
     port: int = integer_from(0)(name, value)
     if port > 65535:
-        raise WrongValueError("it must be 65535 or less; 0 takes one that is free")
+        raise WrongValueError("it must be 65535 or less; 0 selects a free port")
     return port
 
 
 def _advertised(name: str, value: Any) -> str:
-    given: str = text(name, value)
-    parts = _ADVERTISED.fullmatch(given)
+    address: str = text(name, value)
+    parts = _ADVERTISED.fullmatch(address)
     if parts is None or not 0 < int(parts["port"] or 1) < 65536:
-        raise WrongValueError(f"{given!r} must be HOST or HOST:PORT, such as [fd00::1]:6380")
-    return given
+        raise WrongValueError(f"{address!r} must be HOST or HOST:PORT, such as [fd00::1]:6380")
+    return address
 
 
 def _addresses(_name: str, value: Any) -> list[str]:
-    given = value.split(",") if isinstance(value, str) else value
-    if not isinstance(given, list | tuple) or not given:
+    items = value.split(",") if isinstance(value, str) else value
+    if not isinstance(items, list | tuple) or not items:
         raise WrongValueError("it must be HOST:PORT, or several with commas between them")
-    found = []
-    for each in given:
+    addresses = []
+    for each in items:
         parts = _ADDRESS.fullmatch(each.strip()) if isinstance(each, str) else None
         if parts is None or not 0 < int(parts[2]) < 65536:
             raise WrongValueError(
                 f"{each!r} must be HOST:PORT, such as 10.0.0.7:6380 or [::1]:6380"
             )
-        found.append(f"tcp://{parts[1]}:{parts[2]}")
-    return found
+        addresses.append(f"tcp://{parts[1]}:{parts[2]}")
+    return addresses
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One row: how a value is checked, whom it belongs to, what it says."""
+    """The validator, scope and description of a setting."""
 
     check: Callable[[str, Any], Any]
     of: Literal["driver", "node", "cluster"]
-    """A node's settings are those of every node; a cluster's of one that others may join."""
+    """"node" settings apply to every node, and "cluster" settings only to cluster members."""
     text: str
 
 
@@ -201,46 +199,62 @@ SETTINGS: dict[str, Setting] = {
     "address": Setting(
         text, "driver", "where to connect: local, auto, zray://HOST:PORT, or a node's directory"
     ),
-    "namespace": Setting(text, "driver", "where a driver's named actors live"),
-    "log_to_driver": Setting(_boolean, "driver", "print what workers print"),
-    "errors_to_driver": Setting(_boolean, "driver", "print errors that nobody asked for"),
-    "driver_host": Setting(
-        text, "driver", "IP address at which the nodes reach a driver elsewhere"
+    "namespace": Setting(text, "driver", "namespace of the driver's named actors"),
+    "log_to_driver": Setting(_boolean, "driver", "print the workers' output in the driver"),
+    "errors_to_driver": Setting(
+        _boolean, "driver", "print task errors that the program never retrieves"
     ),
-    "driver_port": Setting(_port, "driver", "TCP port of such a driver; 0: any"),
-    "driver_bulk_port": Setting(_port, "driver", "TCP port that objects are sent to; 0: any"),
+    "driver_host": Setting(text, "driver", "IP address at which the nodes reach a remote driver"),
+    "driver_port": Setting(_port, "driver", "TCP port of a remote driver; 0: any free port"),
+    "driver_bulk_port": Setting(
+        _port, "driver", "TCP port of a remote driver for object transfers; 0: any free port"
+    ),
     "driver_advertise": Setting(
-        _advertised, "driver", "HOST or HOST:PORT to tell the nodes, where it differs"
+        _advertised,
+        "driver",
+        "HOST or HOST:PORT at which the nodes reach a remote driver, if it differs (NAT)",
     ),
     "num_cpus": Setting(_amount, "node", "CPUs the node offers"),
     "num_gpus": Setting(_amount, "node", "GPUs the node offers"),
-    "memory": Setting(byte_count, "node", "bytes offered as resource memory"),
-    "resources": Setting(_resources, "node", "custom resources, name to amount"),
+    "memory": Setting(byte_count, "node", "bytes the node offers as the resource memory"),
+    "resources": Setting(_resources, "node", "custom resources, as amounts by name"),
     "worker_memory": Setting(
-        byte_count, "node", "bytes that its workers may have together; else what there is"
+        byte_count,
+        "node",
+        "memory limit of all workers together, in bytes; default: the available memory",
     ),
     "object_store_memory": Setting(_store_bytes, "node", "bytes of shared memory for objects"),
-    "spill_directory": Setting(text, "node", "where objects go when the store is full"),
+    "spill_directory": Setting(
+        text, "node", "directory to which objects are spilled when the store is full"
+    ),
     "lineage_bytes": Setting(
         _lineage_bytes, "node", "bytes of lineage to keep for each job; 0: none"
     ),
-    "lineage_copies": Setting(_copies, "node", "other nodes that keep a copy of it"),
-    "labels": Setting(_labels, "node", "what the node is called by: zone=a,disk=ssd"),
-    "head": Setting(_boolean, "cluster", "be the first node of a cluster"),
+    "lineage_copies": Setting(
+        _copies, "node", "number of other nodes that keep a replica of the lineage"
+    ),
+    "labels": Setting(_labels, "node", "labels for scheduling, such as zone=a,disk=ssd"),
+    "head": Setting(_boolean, "cluster", "start a new cluster as its first node"),
     "join": Setting(_addresses, "cluster", "join the cluster of the node at HOST:PORT"),
     "voter": Setting(
-        _boolean, "cluster", "keep the cluster's tables too, and vote who leads them; with join"
+        _boolean, "cluster", "with join: replicate the GCS tables and take part in leader elections"
     ),
     "host": Setting(text, "cluster", "IP address at which other nodes reach this one"),
-    "port": Setting(_port, "cluster", "TCP port at which other nodes reach this one; 0: any"),
-    "bulk_port": Setting(_port, "cluster", "TCP port that objects are sent to; 0: any"),
-    "advertise": Setting(
-        _advertised, "cluster", "HOST or HOST:PORT to tell others, where it differs"
+    "port": Setting(
+        _port, "cluster", "TCP port at which other nodes reach this one; 0: any free port"
     ),
-    "bulk_advertise": Setting(_advertised, "cluster", "the same for bulk_port"),
-    "keys": Setting(text, "cluster", "folder of the cluster's keys, or none"),
+    "bulk_port": Setting(_port, "cluster", "TCP port for object transfers; 0: any free port"),
+    "advertise": Setting(
+        _advertised,
+        "cluster",
+        "HOST or HOST:PORT at which other nodes reach this one, if it differs (NAT)",
+    ),
+    "bulk_advertise": Setting(_advertised, "cluster", "like advertise, for bulk_port"),
+    "keys": Setting(text, "cluster", "directory of the cluster's keys, or none"),
     "lease_s": Setting(
-        _seconds(NODE_LEASE_S, 600), "cluster", "seconds of silence after which a node is dead"
+        _seconds(NODE_LEASE_S, 600),
+        "cluster",
+        "seconds without a heartbeat after which a node is declared dead",
     ),
     "grace_s": Setting(
         _seconds(1, 86_400), "cluster", "seconds that a node with an expired lease keeps its actors"
@@ -253,28 +267,28 @@ CLUSTER_SETTINGS = tuple(name for name, row in SETTINGS.items() if row.of == "cl
 
 @dataclass(frozen=True, slots=True)
 class Resolved:
-    """The settings that are set, and where each comes from."""
+    """The resolved settings, and the source of each."""
 
     values: dict[str, Any]
     origins: dict[str, str]
     sources: tuple[str, ...] = ()
-    """All of them, the strongest first."""
+    """All sources, in order of precedence."""
 
     def node(self) -> dict[str, Any]:
-        """Return those of a node, with the names a node knows."""
+        """Return the settings that apply to every node."""
         return {name: self.values[name] for name in NODE_SETTINGS if name in self.values}
 
     def is_typed(self, name: str) -> bool:
-        """Return whether a setting comes from the code or the command line."""
+        """Return whether a setting was given in the code or on the command line."""
         return name in self.values and self._rank(name) == 0
 
     def cluster(self) -> dict[str, Any] | None:
-        """Return those of a node among others; None for a node that stays alone.
+        """Return the cluster settings, or None for a standalone node.
 
-        Raises OptionError where they contradict each other.
+        Raises OptionError if they contradict each other.
         """
-        found = {name: self.values[name] for name in CLUSTER_SETTINGS if name in self.values}
-        head, join = found.pop("head", False), found.get("join", [])
+        settings = {name: self.values[name] for name in CLUSTER_SETTINGS if name in self.values}
+        head, join = settings.pop("head", False), settings.get("join", [])
         if head and join:
             ranks = [self._rank("head"), self._rank("join")]
             if ranks[0] == ranks[1]:
@@ -284,52 +298,53 @@ class Resolved:
                     option="join",
                 )
             if ranks[0] < ranks[1]:
-                del found["join"]
+                del settings["join"]
         if head or join:
-            return found
-        for name in found:
-            # A file may serve all commands; what somebody typed must not be passed over.
+            return settings
+        for name in settings:
+            # A file may be shared by all commands, but an explicit argument must not be ignored.
             if self._rank(name) == 0:
                 raise errors.OptionError(
-                    f"{self.origins[name]}: {name} is of a node among others: say head or join too",
+                    f"{self.origins[name]}: {name} applies only to a cluster node: set head"
+                    " or join too",
                     option=name,
                 )
         return None
 
     def _rank(self, name: str) -> int:
-        """Return how strong the source of a setting is, 0 the strongest."""
+        """Return the precedence of a setting's source, where 0 is the highest."""
         return list(self.sources).index(self.origins[name])
 
 
 def resolve(
-    given: Mapping[str, Any],
+    explicit: Mapping[str, Any],
     *,
     environ: Mapping[str, str] | None = None,
     folder: str | None = None,
     called: str = "zray.init()",
 ) -> Resolved:
-    """Return every setting by precedence: given, ZRAY_* variables, project's file, user's file.
+    """Merge and validate the settings of all sources.
 
     Args:
-        given: what code or command line say; None stands for nothing.
-        environ: environment variables; None: this process's.
-        folder: where the search for a file begins, upwards; None: the current directory.
-        called: what ``given`` was given to, for errors.
+        explicit: the arguments from the code or the command line; None values are unset.
+        environ: the environment variables; by default, this process's.
+        directory: the start of the upward search for a file; by default, the current directory.
+        called: the name of the caller, for error messages.
 
-    Raises OptionError for an unknown name (with the closest known one) or a wrong value.
+    Raises OptionError for an unknown name or an invalid value.
     """
     environ = os.environ if environ is None else environ
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}
     sources: list[tuple[str, Mapping[str, Any]]] = [
-        (called, {name: value for name, value in given.items() if value is not None}),
+        (called, {name: value for name, value in explicit.items() if value is not None}),
         ("environment", _variables(environ)),
         _file_settings(environ, folder),
         _user_settings(environ),
     ]
     for origin, settings in sources:
         for name, value in settings.items():
-            checked = _checked(name, value, origin)  # Also where a stronger one hides it.
+            checked = _checked(name, value, origin)  # Validate overridden values too.
             if name not in values:
                 values[name], origins[name] = checked, origin
     return Resolved(values, origins, tuple(origin for origin, _settings in sources))
@@ -342,9 +357,9 @@ def _checked(name: str, value: Any, origin: str) -> Any:
     try:
         return row.check(name, value)
     except WrongValueError as error:
-        shown = f"ZRAY_{name.upper()}" if origin == "environment" else name
+        label = f"ZRAY_{name.upper()}" if origin == "environment" else name
         kind = errors.OptionTypeError if isinstance(error, WrongTypeError) else errors.OptionError
-        raise kind(f"{shown}={value!r} ({origin}): {error}", option=name) from None
+        raise kind(f"{label}={value!r} ({origin}): {error}", option=name) from None
 
 
 def _unknown(name: str, origin: str) -> NoReturn:
@@ -354,12 +369,12 @@ def _unknown(name: str, origin: str) -> NoReturn:
 
 
 def _variables(environ: Mapping[str, str]) -> dict[str, str]:
-    found: dict[str, str] = {}
+    settings: dict[str, str] = {}
     for variable, value in environ.items():
         if not variable.startswith("ZRAY_") or variable in _OTHER_VARIABLES or not value.strip():
             continue
         name = variable.removeprefix("ZRAY_").lower()
-        value = value.strip()  # A file of variables may have been saved on Windows.
+        value = value.strip()  # An environment file from Windows leaves a carriage return.
         if name not in SETTINGS:
             known = [f"ZRAY_{each.upper()}" for each in SETTINGS] + sorted(_OTHER_VARIABLES)
             close = difflib.get_close_matches(variable, known, 1)
@@ -367,36 +382,36 @@ def _variables(environ: Mapping[str, str]) -> dict[str, str]:
             raise errors.OptionError(
                 f"environment: unknown variable {variable}: {hint}", option=name
             )
-        found[name] = value
-    return found
+        settings[name] = value
+    return settings
 
 
 # -- files -------------------------------------------------------------------------------------
 
 
-def _file_settings(environ: Mapping[str, str], folder: str | None) -> tuple[str, dict[str, Any]]:
-    named = environ.get("ZRAY_CONFIG")
-    if named:
-        return named, _read(named)
+def _file_settings(environ: Mapping[str, str], directory: str | None) -> tuple[str, dict[str, Any]]:
+    configured_path = environ.get("ZRAY_CONFIG")
+    if configured_path:
+        return configured_path, _read(configured_path)
     try:
-        at = os.path.abspath(folder or os.getcwd())
+        current = os.path.abspath(directory or os.getcwd())
     except FileNotFoundError:
-        return "no file", {}  # The current folder was removed.
+        return "no file", {}  # The current directory was deleted.
     while True:
         for name in _FILES:
-            path = os.path.join(at, name)
+            path = os.path.join(current, name)
             if os.path.isfile(path):
-                found = _read(path)
-                if found or name == "zray.toml":
-                    return path, found
-        above = os.path.dirname(at)
-        if above == at or os.path.exists(os.path.join(at, ".git")):
-            return "no file", {}  # A project ends at its repository's root.
-        at = above
+                settings = _read(path)
+                if settings or name == "zray.toml":
+                    return path, settings
+        parent = os.path.dirname(current)
+        if parent == current or os.path.exists(os.path.join(current, ".git")):
+            return "no file", {}  # The search stops at the repository's root.
+        current = parent
 
 
 def user_file(environ: Mapping[str, str]) -> str | None:
-    """Return the path of the user's own settings; None where nothing says where that would be."""
+    """Return the path of the user's settings file, or None if the environment gives no home."""
     base = environ.get("XDG_CONFIG_HOME")
     if not base and environ.get("HOME"):
         base = os.path.join(environ["HOME"], ".config")
@@ -420,7 +435,7 @@ def _read(path: str) -> dict[str, Any]:
         ) from None
     in_pyproject = os.path.basename(path) == "pyproject.toml"
     if in_pyproject and b"zray" not in data.replace(b"\0", b""):
-        return {}  # Saves the 5 ms that a TOML parser costs at start.
+        return {}  # This saves the 5 ms of importing a TOML parser.
     import tomllib
 
     try:
@@ -433,7 +448,7 @@ def _read(path: str) -> dict[str, Any]:
         parsed = parsed.get("tool", {}).get("zray", {})
     elif isinstance(parsed.get("zray"), dict):
         raise errors.OptionError(
-            f"{path}: settings stand without a heading here: remove the line [zray]",
+            f"{path}: this file takes settings without a heading: remove the line [zray]",
             option="config",
         )
     if not isinstance(parsed, dict):
@@ -441,13 +456,13 @@ def _read(path: str) -> dict[str, Any]:
     return parsed
 
 
-# -- what init() does not honour ---------------------------------------------------------------
+# -- Ray's options of init() ---------------------------------------------------------------------
 
 _REFUSED = {
     **dict.fromkeys(
         (name for name in CLUSTER_SETTINGS if name != "keys"),
-        "a node that others join is started by `zray-node start --head`; where the nodes reach a"
-        " driver elsewhere is said by driver_host, driver_port and the like",
+        "start a cluster node with `zray-node start --head`; to set where the nodes reach"
+        " a remote driver, use driver_host, driver_port and related settings",
     ),
     "local_mode": "use the function itself: f.__wrapped__(...)",
     "job_config": "it must be a zray.job_config.JobConfig; or use runtime_env and namespace",
@@ -457,26 +472,23 @@ _ONLY_TUNES = (
     *("configure_logging", "logging_format", "enable_resource_isolation"),
     *("cgroup_path", "system_reserved_cpu", "system_reserved_memory", "proxy_server_url"),
 )
-"""Options of Ray that change no result. So do those that begin with an underscore."""
+"""Ray's options that do not affect results. Those that begin with an underscore also do not."""
 
 
 _NAMES_OF_RAY = {"object_spilling_directory": "spill_directory", "_memory": "memory"}
 
 
 def as_named_here(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return options of init() with zray's names for those that Ray calls otherwise."""
+    """Return the options of init() with Ray's names translated to zray's."""
     return {_NAMES_OF_RAY.get(name, name): value for name, value in options.items()}
 
 
 def of_job(
     options: dict[str, Any], runtime_env: Any, namespace: str | None
 ) -> tuple[Any, str | None]:
-    """Take a JobConfig out of the options of init(); returns both of what init() is to use.
+    """Remove a JobConfig from ``options``, and return the effective runtime_env and namespace.
 
-    Args:
-        options: beside those that zray has too.
-        runtime_env: what init() was given itself: it goes before that of the JobConfig.
-        namespace: the same.
+    The explicit arguments take precedence over the JobConfig.
     """
     if isinstance(config := options.get("job_config"), JobConfig):
         del options["job_config"]
@@ -488,27 +500,26 @@ def of_job(
 def without_what_only_tunes(
     options: Mapping[str, Any], called: str, *, callers: int, others: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Return options without those of Ray that change no result; one warning names them all.
+    """Remove Ray's options that do not affect results, with one warning for all of them.
 
     Args:
-        options: what was given.
-        called: what it was given to.
-        callers: functions of zray between this one and the user's code.
-        others: that change no result there.
+        called: the name of the caller, for the warning.
+        callers: the number of zray's frames between this function and the user's code.
+        others: additional options to remove.
     """
     known = (*_ONLY_TUNES, *others)
-    tunes = [name for name in options if name in known or name.startswith("_")]
-    asked = [name for name in tunes if options[name] not in (None, False)]
-    if asked:
+    ignored = [name for name in options if name in known or name.startswith("_")]
+    enabled = [name for name in ignored if options[name] not in (None, False)]
+    if enabled:
         warnings.warn(
-            f"{called} takes {', '.join(asked)} for Ray's programs, and does nothing with it",
+            f"{called} accepts {', '.join(enabled)} for compatibility with Ray, and ignores it",
             stacklevel=2 + callers,
         )
-    return {name: value for name, value in options.items() if name not in tunes}
+    return {name: value for name, value in options.items() if name not in ignored}
 
 
 def refuse_unsupported(options: Mapping[str, Any]) -> None:
-    """Raise OptionError for options that init() does not honour; None asks for nothing."""
+    """Raise OptionError for options that init() does not support, unless they are None."""
     for name, value in without_what_only_tunes(options, "zray.init()", callers=3).items():
         if name in _REFUSED and (value is None or (value is False and name == "local_mode")):
             continue
@@ -524,10 +535,7 @@ def refuse_unsupported(options: Mapping[str, Any]) -> None:
 
 
 def session_env(runtime_env: Any) -> dict[str, Any]:
-    """Return what init(runtime_env=...) puts around every task and actor.
-
-    Raises RuntimeEnvSetupError for what is not honoured of it.
-    """
+    """Validate the runtime_env of init(). Raise RuntimeEnvSetupError if it is unsupported."""
     if runtime_env is None:
         return {}
     from zray.options import runtime_env as env_options
@@ -535,17 +543,17 @@ def session_env(runtime_env: Any) -> dict[str, Any]:
     try:
         return env_options.runtime_env("runtime_env", runtime_env)
     except WrongValueError as error:
-        given = f"zray.init(runtime_env={runtime_env!r})"
-        raise env_options.refusal(given, error) from None
+        description = f"zray.init(runtime_env={runtime_env!r})"
+        raise env_options.refusal(description, error) from None
 
 
-def refuse_node_settings(given: Mapping[str, Any], where: str) -> None:
-    """Raise OptionError for settings of a node, where the node runs already."""
-    for name, value in given.items():
+def refuse_node_settings(explicit: Mapping[str, Any], location: str) -> None:
+    """Raise OptionError if node settings were given for a node that is already running."""
+    for name, value in explicit.items():
         if value is not None:
             raise errors.OptionError(
-                f"zray.init({name}={value!r}) connects to the node at {where}, which has its"
-                " settings already: give this one to `zray-node start`, or pass address='local' to"
-                " start a node of your own",
+                f"zray.init({name}={value!r}) connects to the node at {location}, which has"
+                " its settings already: pass this one to `zray-node start`, or pass"
+                " address='local' to start a node of your own",
                 option=name,
             )

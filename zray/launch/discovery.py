@@ -1,10 +1,9 @@
-"""Where a driver goes: to a node that runs here, or to one of its own.
+"""Decides whether a driver connects to a running node or starts its own.
 
-What    find() reads the address: none, "local", "auto", a directory, zray://HOST:PORT. The last is
-        a node of that cluster on this machine where there is one, else an embedded node without
-        resources that joins it, under the best key for a driver that the folder of keys has.
-Never   starts anything (zray/launch/nodes.py does), or waits for longer than PROBE_S an address.
-Spec    docs/how-to/drivers-elsewhere.md.
+The address may be absent, "local", "auto", a directory or zray://HOST:PORT. For the last form, the
+driver uses a node of that cluster on this host if there is one. Otherwise it becomes a remote
+driver: it starts an embedded node without resources, which joins the cluster with the most suitable
+key in the key directory.
 """
 
 from __future__ import annotations
@@ -24,25 +23,24 @@ from zray.net.curve import ClusterKeys, default_directory
 from zray.protocol.roles import Role
 
 NO_KEYS = "none"
-"""Instead of a folder: everybody on this machine may join, and nobody from elsewhere."""
+"""The value of ``keys`` that disables authentication, and so limits a cluster to one host."""
 
 PROBE_S = 3.0
-"""Who does not take a TCP connection for so long is not there."""
+"""The connect timeout after which an address counts as unreachable."""
 
 _ROLES = (Role.CLIENT, Role.GATEWAY, Role.NODE)
-"""Whose key a driver shows, the first that its folder has: no more rights than it needs."""
+"""The roles whose key a driver presents, in order of preference."""
 _STORE = ("object_store_memory", "spill_directory")
-"""What a driver's own node may be told of itself: it offers nothing else."""
+"""The only node settings that apply to a remote driver's node, which offers no resources."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where to connect.
+    """The node that a driver is to use.
 
     Args:
-        directory: of a node that runs; None: start one with ``settings``.
-        settings: of the node to start.
-        why: what was decided, for people.
+        directory: the directory of a running node, or None to start a node with ``settings``.
+        reason: a human-readable explanation of the choice.
     """
 
     directory: str | None
@@ -50,21 +48,20 @@ class Place:
     why: str = ""
 
 
-def find(settings: Resolved, given: Mapping[str, Any]) -> Place:
-    """Return where a driver with these settings goes.
+def find(settings: Resolved, explicit: Mapping[str, Any]) -> Place:
+    """Return the node that a driver with these settings is to use.
 
     Args:
-        settings: all of them.
-        given: those of a node that the code has given; None stands for nothing.
+        explicit: the node settings given in the code; None values are unset.
 
     Raises:
-        OptionError: settings of a node were given for one that runs; an address of no known form.
-        NodeStartError: there is no node at the address, or nobody answers there.
-        SecurityError: there are no keys, or others can read them.
+        OptionError: the address is malformed, or node settings were given for a running node.
+        NodeStartError: no node answers at the address.
+        SecurityError: the keys are missing, or other users can read them.
     """
     address = settings.values.get("address")
     if address is None:
-        return _last_or_own(settings, given)
+        return _last_or_own(settings, explicit)
     if address == "local":
         return Place(None, settings.node(), "a node of its own: address='local'")
     joins = None if address == "auto" else node_address.cluster_of(address)
@@ -73,30 +70,32 @@ def find(settings: Resolved, given: Mapping[str, Any]) -> Place:
     if joins is None:
         directory = node_address.resolve_address(address)
         assert directory is not None
-        refuse_node_settings(given, directory)
+        refuse_node_settings(explicit, directory)
         return Place(directory, why=f"the node at {directory}: address={address!r}")
     refuse_node_settings(
-        {name: value for name, value in given.items() if name not in (*_STORE, "_temp_dir")},
+        {name: value for name, value in explicit.items() if name not in (*_STORE, "_temp_dir")},
         address,
     )
-    here = None if _keys_decide(settings) else member_here(joins)
-    if here is not None:
-        refuse_node_settings(given, here)
-        return Place(here, why=f"the node at {here}, which is of the cluster of {address}")
+    local_node = None if _keys_decide(settings) else member_here(joins)
+    if local_node is not None:
+        refuse_node_settings(explicit, local_node)
+        return Place(
+            local_node, why=f"the node at {local_node}, which belongs to the cluster of {address}"
+        )
     return Place(None, _joining(settings, joins), f"a node of its own that joins {address}")
 
 
 def _known_with(joins: list[str], keys: str | None) -> list[str]:
-    """Return where else the cluster of these addresses may be, from when we were there."""
+    """Return the cached voter addresses of the cluster that these addresses belong to."""
     if keys == NO_KEYS:
         return []
     return seed_addresses.recall(os.path.expanduser(keys or default_directory()), joins)
 
 
 def _keys_decide(settings: Resolved) -> bool:
-    """Whether a program is to have what its keys allow, and not what a node of this machine does.
+    """Return whether the driver must use its own keys instead of a local node's privileges.
 
-    Keys that were typed do; those of the surroundings where they allow less than a node's.
+    That is so if the keys were given explicitly, or if the configured keys lack the node role.
     """
     if settings.is_typed("keys"):
         return True
@@ -114,35 +113,33 @@ def _keys_decide(settings: Resolved) -> bool:
     return False
 
 
-def _last_or_own(settings: Resolved, given: Mapping[str, Any]) -> Place:
-    """No address: the last node of this user that runs, where the code asks for nothing else."""
-    asked = [name for name, value in given.items() if value is not None]
-    if asked:
-        return Place(None, settings.node(), f"a node of its own: {asked[0]} was given")
+def _last_or_own(settings: Resolved, explicit: Mapping[str, Any]) -> Place:
+    """Without an address, use this user's most recent running node, unless settings are given."""
+    explicit_names = [name for name, value in explicit.items() if value is not None]
+    if explicit_names:
+        return Place(None, settings.node(), f"a node of its own: {explicit_names[0]} was given")
     for directory in node_address.living():
         with contextlib.suppress(errors.NodeStartError):
             node_directory.check_private(directory)
             return Place(directory, why=f"the last node started here, at {directory}")
-    gone = node_address.remembered()
-    why = "no node of this user runs" + (f": that at {gone} is gone" if gone else "")
-    return Place(None, settings.node(), f"a node of its own: {why}")
+    last = node_address.remembered()
+    reason = "no node of this user runs" + (f": the one at {last} is gone" if last else "")
+    return Place(None, settings.node(), f"a node of its own: {reason}")
 
 
-# -- a node of the cluster on this machine ---------------------------------------------------------
+# -- finding a local node of the cluster ---------------------------------------------------------
 
 
 def member_here(joins: list[str]) -> str | None:
-    """Return the directory of a node of this user that is one of a cluster, None if there is none.
-
-    Args:
-        joins: addresses of nodes of the cluster.
-    """
-    wanted = {place for address in joins for place in _places(address)}
+    """Return the directory of a local node of this user in the cluster at ``joins``, or None."""
+    targets = {pair for address in joins for pair in _places(address)}
     for directory in node_address.living():
         with contextlib.suppress(errors.ZrayError, OSError):
             node_directory.check_private(directory)
-            own = node_directory.report(directory).get("address")
-            if own is not None and (_places(own) & wanted or _others_of(directory) & wanted):
+            node_endpoint = node_directory.report(directory).get("address")
+            if node_endpoint is not None and (
+                _places(node_endpoint) & targets or _others_of(directory) & targets
+            ):
                 return directory
     return None
 
@@ -150,22 +147,22 @@ def member_here(joins: list[str]) -> str | None:
 def _others_of(directory: str) -> set[tuple[str, int]]:
     from zray.launch.admin_client import Observer
 
-    with Observer(directory) as observer:
-        rows = observer.ask("nodes")
+    with Observer(directory) as client:
+        rows = client.ask("nodes")
     return {(row["NodeManagerAddress"], row["NodeManagerPort"]) for row in rows}
 
 
 def _places(address: str) -> set[tuple[str, int]]:
-    """Return the addresses and ports that "tcp://HOST:PORT" stands for, by number."""
+    """Resolve "tcp://HOST:PORT" to numeric (address, port) pairs."""
     host, _colon, port = address.removeprefix("tcp://").rpartition(":")
     try:
-        found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
+        results = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
     except OSError:
         return set()
-    return {(str(address[0]), int(port)) for *_, address in found}
+    return {(str(address[0]), int(port)) for *_, address in results}
 
 
-# -- a node of the driver's own --------------------------------------------------------------------
+# -- the embedded node of a remote driver --------------------------------------------------------
 
 
 def _joining(settings: Resolved, joins: list[str]) -> dict[str, Any]:
@@ -178,8 +175,9 @@ def _joining(settings: Resolved, joins: list[str]) -> dict[str, Any]:
         host = values.get("driver_host") or address_towards(joins[0])
     except OSError as error:
         raise errors.NodeStartError(
-            f"there is no way to {_shown(joins[:1])} ({error.strerror}): check the address, or say"
-            " with driver_host how the nodes reach this machine"
+            f"there is no route to {_shown(joins[:1])} ({error.strerror}): check the"
+            " address, or set driver_host to the address at which the nodes reach this"
+            " machine"
         ) from None
     check_binding(host, keys)
     role = Role.GATEWAY if key_role is Role.GATEWAY else Role.CLIENT
@@ -201,25 +199,27 @@ def _joining(settings: Resolved, joins: list[str]) -> dict[str, Any]:
 def _credentials(setting: str | None) -> tuple[ClusterKeys | None, Role]:
     if setting == NO_KEYS:
         return None, Role.NODE
-    folder = os.path.expanduser(setting or default_directory())
+    directory = os.path.expanduser(setting or default_directory())
     try:
-        keys = ClusterKeys.load(folder)
+        keys = ClusterKeys.load(directory)
     except errors.SecurityError as error:
         raise errors.SecurityError(
-            f"a driver shows a key of its cluster: {error}. Say where they are with keys=,"
-            " ZRAY_KEYS or zray-node run --keys; keys='none' where the cluster was started so"
+            f"a remote driver needs a key of its cluster: {error}. Name the key directory"
+            " with keys=, ZRAY_KEYS or zray-node run --keys; use keys='none' if the"
+            " cluster was started without keys"
         ) from None
     for role in _ROLES:
         with contextlib.suppress(errors.SecurityError):
             keys.pair(role)
             return keys, role
     raise errors.SecurityError(
-        f"{folder} has no secret key of any role: make one on the head with `zray-node keys issue`"
+        f"{directory} has no secret key of any role: create one on the head with `zray-node"
+        " keys issue`"
     )
 
 
 def _probe(joins: list[str]) -> None:
-    """Raise NodeStartError where nobody listens at any of the addresses."""
+    """Raise NodeStartError if none of the addresses accepts a connection."""
     reasons = []
     for address in joins:
         host, _colon, port = address.removeprefix("tcp://").rpartition(":")
@@ -230,8 +230,8 @@ def _probe(joins: list[str]) -> None:
         else:
             return
     raise errors.NodeStartError(
-        f"nobody answers at {', '.join(reasons)}: does a node run there (`zray-node status` on that"
-        " machine shows its address), and may this machine connect to it?"
+        f"no node answers at {', '.join(reasons)}: does a node run there (`zray-node"
+        " status` on that machine shows its address), and may this machine connect to it?"
     )
 
 

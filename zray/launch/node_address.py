@@ -1,9 +1,8 @@
-"""Which node an address means: an embedded one, the last one started, a directory, a cluster's.
+"""Resolves an address to a node's directory or to a cluster's endpoints.
 
-What    A file of the user's remembers the nodes that ``zray-node start`` started: the last one that
-        lives is address "auto". It is of this machine, as the nodes are, and not in the user's
-        home, which many machines may share.
-Never   starts a node, or believes a file that another user could have written.
+A per-user file lists the nodes that ``zray-node start`` has started, and the address "auto" means
+the most recent one that still runs. The file is local to the host, like the nodes, because a home
+directory may be shared between hosts. It is ignored if another user owns it.
 """
 
 from __future__ import annotations
@@ -20,33 +19,32 @@ from zray.launch.config import SETTINGS
 from zray.options.validators import WrongValueError
 
 of_this_process: list[str] = []
-"""Nodes that address "auto" means here, and in no other program of this user."""
+"""The directories of nodes that "auto" finds in this process only."""
 
 _PLACE = re.compile(r"(\[[0-9a-fA-F:.%]+\]|[A-Za-z0-9.-]+):\d{1,5}")
 
 
 def context_path() -> str:
-    """Return the file that remembers this user's last started node."""
+    """Return the path of the file that lists this user's started nodes."""
     base = os.environ.get("XDG_RUNTIME_DIR", "")
-    if not os.access(base, os.W_OK):  # Left in the environment by su or sudo, or of a past session.
+    if not os.access(base, os.W_OK):  # su, sudo or an ended session can leave a stale value.
         base = node_directory.temporary_base()
     return os.path.join(base, f"zray-node-{os.getuid()}.json")
 
 
 def remember(directory: str) -> None:
-    """Make ``directory`` the node that address "auto" means."""
     _write([directory, *(each for each in remembered_all() if each != directory)])
 
 
 def forget(directory: str) -> None:
-    """Address "auto" no longer means ``directory``, but the one before it that still runs."""
+    """Remove a node from the list. "auto" falls back to the previous node that still runs."""
     known = remembered_all()
     if directory not in known:
         return
     last, *earlier = [each for each in known if each != directory] or [""]
     if directory == known[0]:
-        living = [each for each in known[1:] if node_directory.holder_pid(each) is not None]
-        last, *earlier = living or [""]
+        running = [each for each in known[1:] if node_directory.holder_pid(each) is not None]
+        last, *earlier = running or [""]
     if last:
         _write([last, *earlier])
     else:
@@ -56,70 +54,65 @@ def forget(directory: str) -> None:
 def _write(directories: list[str]) -> None:
     path = context_path()
     with tempfile.NamedTemporaryFile("w", dir=os.path.dirname(path), delete=False) as file:
-        # Made with mode 0600.
+        # The file has mode 0600.
         json.dump({"directory": directories[0], "earlier": directories[1:]}, file)
     os.replace(file.name, path)
 
 
 def remembered() -> str | None:
-    """Return the directory of the last node that was started, whether it runs or not."""
+    """Return the directory of the most recently started node, even if it has died."""
     return next(iter((*of_this_process, *remembered_all())), None)
 
 
 def remembered_all() -> list[str]:
-    """Return the directories of the nodes that were started and not stopped, the last one first."""
+    """Return the directories of the nodes that were started and not stopped, newest first."""
     try:
         with open(context_path()) as file:
             if os.fstat(file.fileno()).st_uid != os.getuid():
                 return []
-            found: dict[str, Any] = json.load(file)
-            return [str(found["directory"]), *map(str, found.get("earlier", ()))]
+            stored: dict[str, Any] = json.load(file)
+            return [str(stored["directory"]), *map(str, stored.get("earlier", ()))]
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return []
 
 
 def living() -> list[str]:
-    """Return the directories of the remembered nodes that run, the last one started first."""
+    """Return the directories of the recorded nodes that are running, newest first."""
     known = (*of_this_process, *remembered_all())
     return [each for each in known if node_directory.holder_pid(each) is not None]
 
 
 def cluster_of(address: str) -> list[str] | None:
-    """Return the "tcp://HOST:PORT" of the nodes that an address names, None where it names none.
+    """Return the "tcp://HOST:PORT" endpoints in an address, or None if it names no cluster.
 
-    Args:
-        address: "zray://HOST:PORT", several with commas between them, IPv6 in brackets; the scheme
-            may be left out.
-
-    Raises OptionError where the address has another scheme, or no port.
+    The form is "zray://HOST:PORT", optionally with more comma-separated HOST:PORT pairs. A single
+    pair needs no scheme. Raises OptionError for another scheme or a missing port.
     """
     scheme, separator, rest = address.partition("://")
     if not separator:
-        is_place = _PLACE.fullmatch(address) is not None and not os.path.isdir(address)
-        return [f"tcp://{address}"] if is_place else None
+        is_host_port = _PLACE.fullmatch(address) is not None and not os.path.isdir(address)
+        return [f"tcp://{address}"] if is_host_port else None
     try:
         if scheme not in ("zray", "tcp"):
             raise WrongValueError(f"there is no scheme {scheme}://")
-        found: list[str] = SETTINGS["join"].check("address", rest)
+        endpoints: list[str] = SETTINGS["join"].check("address", rest)
     except WrongValueError as error:
         raise errors.OptionError(
-            f"address {address!r}: {error}. Say zray://HOST:PORT of any node of the cluster, as"
-            " `zray-node start --head` prints it",
+            f"address {address!r}: {error}. Use zray://HOST:PORT of any node of the"
+            " cluster, as `zray-node start --head` prints it",
             option="address",
         ) from None
-    return found
+    return endpoints
 
 
 def resolve_address(address: str | None) -> str | None:
-    """Return the directory of the node to connect to, None for an embedded one.
+    """Return the directory of the node to connect to, or None for an embedded node.
 
     Args:
-        address: None or "local": embedded; "auto": the last node started that runs; else a
-            directory.
+        address: None or "local" for an embedded node, "auto" for the most recently started node
+            that still runs, or a directory.
 
-    Raises:
-        NodeStartError: there is no node, or its directory is not to be trusted.
-        OptionError: an address of another kind.
+    Raises NodeStartError if there is no such node, or its directory is not private.
     """
     if address is None or address == "local":
         return None
@@ -145,7 +138,7 @@ def resolve_address(address: str | None) -> str | None:
 
 
 def check_visible(path: str) -> None:
-    """Raise NodeStartError where only another user can tell whether a node runs in ``path``."""
+    """Raise NodeStartError if this user may not enter ``path`` to check for a node."""
     if os.path.isdir(path) and not os.access(path, os.X_OK):
         raise errors.NodeStartError(
             f"{path} is closed to this user, and belongs to user {os.stat(path).st_uid}: only they"

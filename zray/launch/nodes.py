@@ -1,8 +1,7 @@
-"""Start a node process and wait until it is ready.
+"""Starts a node process and waits until it is ready.
 
-What    launch_node() runs ``python -m zray.brokers node`` and reads one line from it: ready, or
-        why not.
-Never   imports brokers or actors: processes are started by module name.
+The node is started by module name (``python -m zray.brokers node``), so the caller never imports
+the brokers or actors packages. It reports readiness, or an error, in one line on a pipe.
 """
 
 from __future__ import annotations
@@ -29,52 +28,50 @@ _POLL_S = 0.01
 _PREFIX = "zray-"
 _SIGKILL_BIT = 1 << signal.SIGKILL - 1
 _EXITING = 0x4
-"""PF_EXITING, in the flags that /proc tells of a process."""
+"""The flag PF_EXITING in /proc/PID/stat."""
 
 
 def new_directory(base: str | None = None) -> str:
-    """Make a fresh private directory for one node.
+    """Create a private directory for one node. Raise NodeStartError if that is impossible.
 
     Args:
-        base: where; None: what ZRAY_TMPDIR says, else the folder for temporary files, or a shorter
-            one where no path in that fits a socket.
-
-    Raises NodeStartError where a folder that was asked for can't be used, or there is none.
+        base: the parent directory. The default is ZRAY_TMPDIR, or else the first temporary
+            directory whose path is short enough for sockets.
     """
-    asked = base or os.environ.get("ZRAY_TMPDIR")
+    configured = base or os.environ.get("ZRAY_TMPDIR")
     reasons = []
-    for folder in [asked] if asked else temporary_folders():
-        reason = _unfit(folder)
+    for parent in [configured] if configured else temporary_folders():
+        reason = _unfit(parent)
         if reason is None:
             try:
-                os.makedirs(folder, exist_ok=True)
-                # Programs change their folder, and tell others where the node is.
-                return tempfile.mkdtemp(prefix=_PREFIX, dir=os.path.abspath(folder))
+                os.makedirs(parent, exist_ok=True)
+                # The path must be absolute: programs change directory, and pass the path on.
+                return tempfile.mkdtemp(prefix=_PREFIX, dir=os.path.abspath(parent))
             except OSError as error:
                 reason = str(error.strerror)
-        reasons.append(f"{shown(folder)} ({reason})")
+        reasons.append(f"{shown(parent)} ({reason})")
     raise errors.NodeStartError(
-        f"a node's directory can't be made in {', '.join(reasons)}: name a folder for it"
-        " (ZRAY_TMPDIR, or init(_temp_dir=...))"
+        f"a node's directory can't be created in {', '.join(reasons)}: name another"
+        " directory (ZRAY_TMPDIR, or init(_temp_dir=...))"
     )
 
 
-def _unfit(folder: str) -> str | None:
-    """Return why no socket can lie in a folder's node, None where one can."""
-    if not is_text(folder):
+def _unfit(parent: str) -> str | None:
+    """Return why a node below this directory could not bind its sockets, or None."""
+    if not is_text(parent):
         return "its name is not UTF-8"
-    # As mkdtemp() names it, and one of its sockets.
-    longest = os.path.join(os.path.abspath(folder), _PREFIX + 8 * "x")
+    # mkdtemp() appends eight characters.
+    longest = os.path.join(os.path.abspath(parent), _PREFIX + 8 * "x")
     if not fits_sockets(longest):
         return "too long for a socket in it"
     return None
 
 
 def package_environment() -> dict[str, str]:
-    """Return an environment in which a child finds this same zray.
+    """Return an environment in which a child process imports this same copy of zray.
 
-    An installed one it finds by itself: what is in PYTHONPATH comes before Python's own modules,
-    and one of the installed may have the name of one of those.
+    An installed zray is not added to PYTHONPATH, because other installed packages could then shadow
+    the standard library.
     """
     root = os.path.dirname(os.path.dirname(os.path.abspath(errors.__file__)))
     environment = dict(os.environ)
@@ -85,7 +82,7 @@ def package_environment() -> dict[str, str]:
 
 
 def _installed_folders() -> list[str]:
-    """Return where every Python like this one looks for what is installed."""
+    """Return the site-packages directories that a child of this Python searches."""
     if sys.flags.no_site:
         return []
     return [
@@ -98,29 +95,26 @@ def _installed_folders() -> list[str]:
 def launch_node(
     directory: str, settings: dict[str, Any], meanwhile: Callable[[], object] = lambda: None
 ) -> subprocess.Popen[bytes]:
-    """Start a node in ``directory``; returns its process once it accepts connections.
+    """Start a node in a private directory, and return its process once it accepts connections.
 
     Args:
-        directory: its own, private.
-        settings: those of a node, see config.py. ``embedded`` makes it end, and remove its
-            directory, with its first driver; ``parent``, a pid, with the process that started it;
-            without either the node stays. ``cluster`` is of a node among others: host, port,
-            bulk_port, advertise, bulk_advertise, keys (a folder; without it only this machine's),
-            join (addresses).
-        meanwhile: what the caller can do while the node starts.
+        settings: the node's settings (config.py). With ``embedded``, the node exits and removes its
+            directory when its first driver exits. With ``parent``, a pid, it exits with that
+            process. Otherwise it is persistent. ``cluster`` holds host, port, bulk_port, advertise,
+            bulk_advertise, join and keys; without keys, the node accepts only local peers.
+        meanwhile: a function to run while the node starts.
 
-    A node that is to join others has joined when this returns, unless it has the cluster's tables
-    and waits for a quorum: the other voters may be started after it.
+    A joining node has joined when this returns, unless it is a voter that waits for a quorum,
+    because the other voters may be started later.
 
-    Raises NodeStartError with what the node printed where it does not come up, or who does not
-    let it in.
+    Raises NodeStartError, with the node's output, if the node fails to start or to join.
     """
     require_gil()
     open_standard_streams()
     if not sys.executable:
         raise errors.NodeStartError(
-            "this program does not say which Python runs it: set sys.executable to its path, so"
-            " that a node can be started"
+            "sys.executable is empty, so zray cannot start a node: set it to the path of"
+            " this Python"
         )
     log_path = os.path.join(directory, "node.log")
     ready_read, ready_write = os.pipe()
@@ -149,12 +143,12 @@ def _spawn(
     directory: str, settings: dict[str, Any], ready: int, log_path: str
 ) -> subprocess.Popen[bytes]:
     command = [
-        # -P: a module of the current folder must not be taken for one of Python's.
+        # -P keeps modules in the current directory from shadowing the standard library.
         *(sys.executable, "-P", "-m", "zray.brokers", "node", "--dir", directory),
         *("--ready-fd", str(ready), "--settings", json.dumps(settings)),
     ]
     with open(log_path, "ab") as log:
-        # A session of its own: Ctrl-C in the driver's terminal is the driver's.
+        # A new session keeps Ctrl-C in the driver's terminal from reaching the node.
         return subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -168,9 +162,9 @@ def _spawn(
 
 
 def node_lives(directory: str) -> bool:
-    """Return whether a node runs in a directory, and is not about to die of a signal.
+    """Return whether a node runs in a directory and is not already dying.
 
-    Who has just killed it may ask before the kernel has got to it.
+    The caller may have just killed the node, before the kernel has released its lock.
     """
     pid = holder_pid(directory)
     if not pid:
@@ -180,7 +174,7 @@ def node_lives(directory: str) -> bool:
             pending = next(line.split()[1] for line in status if line.startswith("SigPnd:"))
             flags = int(stat.read().rpartition(")")[2].split()[6])
     except (OSError, StopIteration):
-        return holder_pid(directory) is not None  # It has gone this moment, or there is no /proc.
+        return holder_pid(directory) is not None  # It has just exited, or there is no /proc.
     return not (int(pending, 16) & _SIGKILL_BIT or flags & _EXITING)
 
 
@@ -188,8 +182,8 @@ def _wait_ready(descriptor: int, process: subprocess.Popen[bytes], log_path: str
     deadline = time.monotonic() + NODE_START_TIMEOUT_S
     line = b""
     while not line.endswith(b"\n"):
-        left = deadline - time.monotonic()
-        readable = is_readable(descriptor, left)
+        remaining_s = deadline - time.monotonic()
+        readable = is_readable(descriptor, remaining_s)
         if not readable:
             raise errors.NodeStartError(
                 f"the node was not ready after {NODE_START_TIMEOUT_S} s; its log: {_tail(log_path)}"
@@ -207,46 +201,51 @@ def _wait_ready(descriptor: int, process: subprocess.Popen[bytes], log_path: str
 
 
 def _wait_joined(directory: str, cluster: dict[str, Any]) -> None:
-    from zray.launch.admin_client import Observer  # An embedded node starts without it.
+    from zray.launch.admin_client import Observer  # Embedded nodes start faster without it.
 
     deadline = time.monotonic() + NODE_JOIN_TIMEOUT_S
     is_driver = cluster.get("role", "node") != "node"
-    with Observer(directory) as observer:
-        while not (found := observer.ask("cluster"))["has_joined"]:
-            for address, why in found["refused"].items():
-                who = "driver" if is_driver else "node"
+    with Observer(directory) as client:
+        while not (status := client.ask("cluster"))["has_joined"]:
+            for address, reason in status["refused"].items():
+                kind = "driver" if is_driver else "node"
                 keys = "keys=, ZRAY_KEYS" if is_driver else "--keys"
                 raise errors.NodeStartError(
-                    f"{address.removeprefix('tcp://')} does not let this {who} join: {why}. Do both"
-                    f" have keys of the same cluster ({keys}), and run the same release of zray?"
+                    f"{address.removeprefix('tcp://')} does not let this {kind} join: {reason}."
+                    f" Do both have keys of the same cluster ({keys}), and run the same release of"
+                    " zray?"
                 )
-            if found["waiting"]:
+            if status["waiting"]:
                 return
             if time.monotonic() > deadline:
-                raise errors.NodeStartError(_why_alone(found, cluster["join"], is_driver=is_driver))
+                raise errors.NodeStartError(
+                    _why_alone(status, cluster["join"], is_driver=is_driver)
+                )
             time.sleep(_POLL_S)
 
 
-def _why_alone(found: dict[str, Any], addresses: list[str], *, is_driver: bool) -> str:
-    """Say what a node has waited for in vain, and what to look at."""
+def _why_alone(status: dict[str, Any], addresses: list[str], *, is_driver: bool) -> str:
+    """Return an error message that explains why a node could not join in time."""
     waited = f"{NODE_JOIN_TIMEOUT_S:g} s"
-    asked = ", ".join(each.removeprefix("tcp://") for each in addresses)
-    if found["silent"]:
+    targets = ", ".join(each.removeprefix("tcp://") for each in addresses)
+    if status["silent"]:
         option = "driver_host, driver_advertise" if is_driver else "--host, --advertise"
-        here, bulk = (found[name].removeprefix("tcp://") for name in ("address", "bulk_address"))
-        return (
-            f"{asked} lets this machine in, and has not answered for {waited}: its nodes must be"
-            f" able to connect to {here} and {bulk} here. Open the ports, or say how this machine"
-            f" is reached ({option})"
+        peer_address, bulk = (
+            status[name].removeprefix("tcp://") for name in ("address", "bulk_address")
         )
-    if found["nodes"] > 1 or (is_driver and found["nodes"]):
         return (
-            f"the GCS of the cluster of {asked}, behind its head at {found['gcs']}, has not"
+            f"{targets} accepted this machine, but has not answered for {waited}: its nodes"
+            f" must be able to connect to {peer_address} and {bulk} here. Open the ports, or set"
+            f" the address at which this machine is reached ({option})"
+        )
+    if status["nodes"] > 1 or (is_driver and status["nodes"]):
+        return (
+            f"the GCS of the cluster of {targets}, on its head at {status['gcs']}, has not"
             f" answered for {waited}: may this machine connect to the head?"
         )
     return (
-        f"nobody at {asked} has answered for {waited}: does a node run there (`zray-node status`"
-        " shows its address), and may this machine connect?"
+        f"no node at {targets} has answered for {waited}: does a node run there (`zray-node"
+        " status` shows its address), and may this machine connect?"
     )
 
 

@@ -1,9 +1,6 @@
-"""What a program has done to its process before init(), and may stand in the way.
+"""Checks that the calling process can run zray, and explains what is wrong if it cannot.
 
-What    prepare() opens what a daemon has closed, and says in one line what zray can't work with:
-        green threads, a table of files that is full. refusals_told() does so for what the kernel
-        refuses later.
-Never   changes a limit, a signal or a module of the program's.
+The checks never change the program's limits, signal handlers or modules.
 """
 
 from __future__ import annotations
@@ -22,17 +19,18 @@ _ADVICE = {
     errno.ENFILE: "the whole machine has too many files open",
     errno.ENOMEM: "give this program, or its cgroup, more memory",
     errno.EAGAIN: "no more processes are allowed (ulimit -u, or pids.max of the cgroup)",
-    errno.ENOSPC: "make room, or name a folder on another disk (ZRAY_TMPDIR)",
-    errno.EDQUOT: "make room, or name a folder on another disk (ZRAY_TMPDIR)",
+    errno.ENOSPC: "free some disk space, or name a directory on another disk (ZRAY_TMPDIR)",
+    errno.EDQUOT: "free some disk space, or name a directory on another disk (ZRAY_TMPDIR)",
 }
 DESCRIPTORS_MIN = 48
-"""A driver has 20 with its node, one for each worker it speaks to, and 12 while it starts one."""
+"""A driver needs 20 descriptors for its node, 12 more while starting it, and one per worker."""
 
 
 def prepare(*, threads: bool = True) -> None:
-    """Make this process fit for a session, of which threads may be a part.
+    """Prepare this process for a session, or raise a NodeStartError that says what to do.
 
-    Raises NodeStartError where it can't be, with what to do.
+    Args:
+        threads: whether the session will use threads.
     """
     if threads:
         refuse_green_threads()
@@ -42,9 +40,9 @@ def prepare(*, threads: bool = True) -> None:
 
 @contextlib.contextmanager
 def refusals_told() -> Generator[None]:
-    """Turn what the kernel refuses in this block into a NodeStartError that says what to do.
+    """Convert the kernel's errors in this block into a NodeStartError with advice.
 
-    libzmq's errors are no OSErrors, and have an errno as those do.
+    This includes libzmq's errors, which have an errno but are not OSErrors.
     """
     try:
         yield
@@ -56,21 +54,21 @@ def refusals_told() -> Generator[None]:
             raise
         advice = f": {_ADVICE[code]}" if code in _ADVICE else ""
         raise errors.NodeStartError(
-            f"this program can't have a node now, since the kernel says {error}{advice}"
+            f"this program can't start a node, because the kernel reports {error}{advice}"
         ) from error
 
 
 def open_standard_streams() -> None:
-    """Let closed standard streams lead nowhere.
+    """Open /dev/null in place of any closed standard stream.
 
-    Else a socket of ours would get the number 1 or 2, and whatever the program or a library of its
-    prints would be taken for a message.
+    Otherwise one of zray's sockets could get descriptor 1 or 2, and printed output would corrupt
+    its messages.
     """
     for descriptor in (0, 1, 2):
         try:
             os.fstat(descriptor)
         except OSError:
-            # The lowest free number, and so this one, unless another thread was quicker.
+            # open() returns the lowest free number, unless another thread has taken it.
             opened = os.open(os.devnull, os.O_RDWR)
             if opened <= 2:
                 os.set_inheritable(opened, True)
@@ -79,34 +77,34 @@ def open_standard_streams() -> None:
 
 
 def refuse_green_threads() -> None:
-    """Raise where gevent or eventlet have put themselves in the place of Python's threads."""
+    """Raise NodeStartError if gevent or eventlet has monkey-patched threads or select."""
     gevent, eventlet = (sys.modules.get(name) for name in ("gevent.monkey", "eventlet.patcher"))
     if gevent is not None and any(map(gevent.is_module_patched, ("threading", "select"))):
-        culprit, without = "gevent", "gevent.monkey.patch_all(thread=False, select=False)"
+        library, safe_call = "gevent", "gevent.monkey.patch_all(thread=False, select=False)"
     elif eventlet is not None and any(map(eventlet.is_monkey_patched, ("thread", "select"))):
-        culprit, without = "eventlet", "eventlet.monkey_patch(thread=False, select=False)"
+        library, safe_call = "eventlet", "eventlet.monkey_patch(thread=False, select=False)"
     else:
         return
     raise errors.NodeStartError(
-        f"{culprit} has replaced Python's threads in this program, and zray needs real ones: patch"
-        f" without them, {without}, or use zray in a process of its own"
+        f"{library} has replaced Python's threads in this program, and zray needs real ones: patch"
+        f" without them, {safe_call}, or use zray in a process of its own"
     )
 
 
 def refuse_full_table() -> None:
-    """Raise where so few files can be opened that a library would end the process for it."""
+    """Raise NodeStartError if so few descriptors are free that a library might abort."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if limit == resource.RLIM_INFINITY:
         return
     try:
-        taken = len(os.listdir("/dev/fd"))
+        open_count = len(os.listdir("/dev/fd"))
     except FileNotFoundError:
-        return  # Without /proc nobody knows: what is missing will be said where it is missed.
+        return  # Without /proc the count is unknown, and a later call will report any shortage.
     except OSError:
-        taken = limit
-    if taken + DESCRIPTORS_MIN > limit:
+        open_count = limit
+    if open_count + DESCRIPTORS_MIN > limit:
         raise errors.NodeStartError(
-            f"this program has {taken} files open and may have {limit}: zray needs"
+            f"this program has {open_count} files open and may have {limit}: zray needs"
             f" {DESCRIPTORS_MIN} more. Raise the limit (ulimit -n), or close some"
         )
 

@@ -5,24 +5,24 @@
 #   kubectl apply -f scripts/deploy/kubernetes.yaml
 #   kubectl scale statefulset zray --replicas 8
 #
-# The Secret is not in this file, so that no key ever lies in a repository. Change the image to one
-# with zray and what your programs import; needs Kubernetes 1.29 or newer (containers that start
-# before the others and stay). See docs/how-to/deploy-kubernetes.md.
+# The Secret is created separately, so that no key ends up in a repository. Change the image to one
+# that has zray and your programs' dependencies. The sidecar container needs Kubernetes 1.29 or
+# newer. See docs/how-to/deploy-kubernetes.md.
 apiVersion: v1
 kind: Service
 metadata:
   name: zray
   labels: {app: zray}
 spec:
-  clusterIP: None  # A name for each pod, such as zray-0.zray, and nothing in between.
-  # Nodes find each other before their probes say that they are ready.
+  clusterIP: None  # Headless: each pod gets a DNS name, such as zray-0.zray.
+  # Nodes must be able to find each other before they are ready.
   publishNotReadyAddresses: true
   selector: {app: zray}
   ports:
     - {name: control, port: 6380, targetPort: control}
 ---
-# Nodes show each other their keys in any case; this keeps everybody else off their ports, the one for
-# objects included, which is any that is free.
+# Nodes always authenticate each other. This policy also keeps other pods away from all their ports,
+# including the bulk port, whose number is chosen at random.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -51,9 +51,9 @@ spec:
     metadata:
       labels: {app: zray}
     spec:
-      # Variables such as ZRAY_PORT, which Kubernetes makes of a Service's name, are settings to zray.
+      # zray would read the Service's variables, such as ZRAY_PORT, as its own settings.
       enableServiceLinks: false
-      # Whoever may run code here may not talk to Kubernetes in the pod's name.
+      # Tasks must not be able to use the Kubernetes API with the pod's identity.
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 60
       securityContext:
@@ -63,8 +63,8 @@ spec:
         fsGroup: 1000
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # A Secret is mounted so that its group can read it, and zray takes keys only from a folder
-        # that is its own. This copies them, and goes on to do so: keys rotate without a restart.
+        # A mounted Secret is group-readable, and zray reads keys only from a private directory.
+        # This sidecar keeps copying the keys there, so that they rotate without a restart.
         - name: keys
           image: zray:latest
           restartPolicy: Always
@@ -101,7 +101,7 @@ spec:
             - sh
             - -euc
             - |
-              # The name and not the address, which changes when a pod is made anew.
+              # Advertise the DNS name, because the IP address changes when a pod is recreated.
               set -- --block --host 0.0.0.0 --port 6380 \
                 --advertise "$POD_NAME.zray.$POD_NAMESPACE.svc" \
                 --keys /run/zray/keys --dir /var/lib/zray/node
@@ -146,7 +146,7 @@ spec:
           secret: {secretName: zray-keys, defaultMode: 0440}
         - name: run
           emptyDir: {medium: Memory, sizeLimit: 1Mi}
-  # The head's tables outlive its pod; a disk of the node's own, since sockets lie there as well.
+  # The head's tables must outlive its pod. Use a local disk, because it also holds unix sockets.
   volumeClaimTemplates:
     - metadata: {name: state}
       spec:

@@ -10,8 +10,8 @@
 #   sbatch --nodes 4 scripts/deploy/slurm.sh -m package.module
 #
 # The first node is the head and runs the program; the others join it. When the program ends,
-# however it ends, all of them stop. `zray-node` must be on PATH on every node, and the folder that
-# sbatch is called in must be one that all nodes see: the keys of this job lie there while it runs.
+# however it ends, all of them stop. `zray-node` must be on PATH on every node, and all nodes must
+# share the directory in which sbatch is called, because it holds the job's keys while the job runs.
 # See docs/how-to/deploy-slurm.md.
 set -euo pipefail
 
@@ -24,16 +24,16 @@ fi
 
 mapfile -t hosts < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 head=${hosts[0]}
-# Short, since sockets lie in it, and on each node's own disk.
+# The directory holds unix sockets, so it must have a short path and be on a local disk.
 dir="${TMPDIR:-/tmp}/zray-$SLURM_JOB_ID"
-# Jobs may share a host. Below the range that the kernel takes ports from by itself.
+# Jobs may share a host, so derive the port from the job id, below the ephemeral range.
 port=$((20000 + SLURM_JOB_ID % 12000))
 keys=$(mktemp -d "$SLURM_SUBMIT_DIR/.zray-keys.XXXXXX") # 0700
 driver=""
 steps=()
 
 # on HOST,HOST… COMMAND…: runs the command once on each of these hosts. The step sees all CPUs of
-# the job there and shares them with the steps beside it.
+# the job there and shares them with concurrent steps.
 on() {
   local list=$1 commas count
   shift
@@ -49,7 +49,7 @@ joined() { local IFS=,; printf '%s' "$*"; }
 finish() {
   local status=$?
   trap - EXIT
-  trap '' TERM INT # What follows must not be cut short; Slurm's SIGKILL comes after its KillWait.
+  trap '' TERM INT # Do not interrupt the cleanup. Slurm sends SIGKILL after its KillWait.
   if [ -n "$driver" ] && kill -TERM "$driver" 2>/dev/null; then
     wait "$driver" || true
   fi
@@ -66,22 +66,22 @@ trap finish EXIT
 trap 'exit 143' TERM
 trap 'exit 130' INT
 
-# nodes_there: prints how many nodes the head knows, itself included.
-nodes_there() {
+# node_count: prints how many nodes the head knows, itself included.
+node_count() {
   zray-node status --dir "$dir" --json 2>/dev/null |
     python3 -c 'import json, sys; print(len(json.load(sys.stdin)["nodes"]))' 2>/dev/null || echo 0
 }
 
-# await COUNT STEP: waits until so many nodes are there; fails at once where the step has ended.
+# await COUNT STEP: waits until COUNT nodes have joined; fails at once if the step has exited.
 await() {
   local deadline=$((SECONDS + START_TIMEOUT_S))
-  until [ "$(nodes_there)" -ge "$1" ]; do
+  until [ "$(node_count)" -ge "$1" ]; do
     if ! kill -0 "$2" 2>/dev/null; then
-      echo "slurm.sh: a node did not start; its words are above" >&2
+      echo "slurm.sh: a node did not start; its output is above" >&2
       return 1
     fi
     if [ "$SECONDS" -ge "$deadline" ]; then
-      echo "slurm.sh: $(nodes_there) of $1 nodes after $START_TIMEOUT_S s" >&2
+      echo "slurm.sh: $(node_count) of $1 nodes after $START_TIMEOUT_S s" >&2
       return 1
     fi
     sleep 0.2
@@ -90,7 +90,7 @@ await() {
 
 zray-node keygen --dir "$keys" >&2
 
-# --block: Slurm ends whatever a step leaves behind, so each node lives in a step that stays.
+# --block: Slurm kills a finished step's processes, so each node keeps its step running.
 # shellcheck disable=SC2016  # $0 and $@ are for the shell on each node, which knows its own name.
 start='exec zray-node start --block --advertise "$SLURMD_NODENAME" "$@"'
 options=(--host 0.0.0.0 --port "$port" --keys "$keys" --dir "$dir")
@@ -104,7 +104,7 @@ if [ ${#hosts[@]} -gt 1 ]; then
   await "${#hosts[@]}" "$!"
 fi
 
-# In the background, because bash heeds a signal only between commands, or in wait.
+# Run it in the background, because bash handles signals only between commands or in wait.
 zray-node run --dir "$dir" "$@" &
 driver=$!
 status=0

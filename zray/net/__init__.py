@@ -1,20 +1,43 @@
-"""Sockets: the only package that imports zmq.
+"""Sockets and transports. This is the only package that imports zmq.
 
-What    node_sockets.py (ZeroMQ: the node's one ROUTER, and a DEALER for each process),
-        direct_transport.py (the direct ways between processes), direct_channel.py (one of them),
-        send_buffer.py (what waits to be written to one), zmtp.py (ZeroMQ's wire format),
-        endpoints.py (where processes listen), unix_stream.py (unix streams to the node: lifeline
-        and calls), rpc_stream.py (a client's end of one), tokens.py (whom a process of a node
-        believes), poller.py (epoll, or what is missing), wakeup_fd.py (an eventfd that ends a
-        poll), timerfd.py (a time that does), fds.py (how many are left), retry.py (what the kernel
-        refuses for now). Between nodes: curve_router.py (a TCP port that only members reach),
-        peer_router.py (the one for messages), transfer_sockets.py (the one for chunks of objects),
-        peer_dealers.py (one DEALER a node), curve.py (a member's keys, and ZAP), acl.py (the list
-        of all keys), key_files.py (their file), listeners.py (a port whose key changes),
-        tcp_connections.py (how many a port takes), addresses.py (what to bind, what to tell
-        others), gcs_stream.py (between the GCS process and the head), tcp_probe.py (is somebody
-        still there?), connectivity_check.py (would they let us in?), versions.py (of what is
-        installed), relay_sender.py (what a node brings to its processes from those of others).
-        For clients in any language: gateway_router.py (the port of a gateway).
-Never   knows what a message means.
+The package moves opaque messages and never interprets them.
+
+Between the processes of one node:
+
+    direct_channel.py      One ZMTP stream between two processes, and its parser.
+    direct_transport.py    All direct channels of a process, behind one descriptor.
+    endpoints.py           The socket paths in a node's directory.
+    gcs_stream.py          The unix stream between the GCS process and its node.
+    node_sockets.py        The node's ROUTER, and its DEALER for each process.
+    relay_sender.py        Delivers messages from remote processes to local ones.
+    rpc_stream.py          A process's end of its RPC stream to the node.
+    send_buffer.py         An interrupt-safe buffer of unsent bytes.
+    tokens.py              The tokens that authenticate the processes of a node.
+    unix_stream.py         Length-prefixed messages and descriptors on unix streams.
+    zmtp.py                ZeroMQ's wire format.
+
+Between hosts:
+
+    acl.py                 The ACL: the cluster's members and their public keys.
+    addresses.py           The TCP addresses that a node binds and advertises.
+    connectivity_check.py  Tests ports and keys without joining a cluster.
+    curve.py               A member's CURVE keys, and the ZAP handler.
+    curve_router.py        An authenticated TCP port, the base of all the ports below.
+    gateway_router.py      The port of a gateway, for clients in any language.
+    key_files.py           Private, atomic access to the key file.
+    listeners.py           Listening sockets that allow key rotation without a disconnect.
+    peer_dealers.py        The sending side of the peer links.
+    peer_router.py         The receiving side of the peer links.
+    tcp_connections.py     Limits on the connections of a port.
+    tcp_probe.py           Checks whether a node's port has closed.
+    transfer_sockets.py    The bulk port, which carries chunks of objects.
+    versions.py            The package versions that nodes compare.
+
+Kernel helpers:
+
+    fds.py                 Descriptor reserves, and cleanup after a fork.
+    poller.py              epoll, and a wait for a single descriptor.
+    retry.py               Retries after transient resource errors.
+    timerfd.py             A timer that can be polled.
+    wakeup_fd.py           Wakes a poll from another thread.
 """

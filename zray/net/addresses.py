@@ -1,8 +1,4 @@
-"""TCP addresses of a node: what it binds, and what it tells others to dial.
-
-What    Loopback or not, IPv4 and IPv6, a free port, the address behind a NAT or a service name.
-Never   lets a port without keys be reached from another machine.
-"""
+"""The TCP addresses that a node binds and advertises, for IPv4 and IPv6."""
 
 from __future__ import annotations
 
@@ -14,7 +10,7 @@ from zray.net.curve import ClusterKeys
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether only this machine reaches ``host``; a name other than localhost is not."""
+    """Return whether ``host`` is a loopback address or "localhost". Names are not resolved."""
     try:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
@@ -22,11 +18,12 @@ def is_loopback(host: str) -> bool:
 
 
 def check_binding(host: str, keys: ClusterKeys | None) -> None:
-    """Raise SecurityError where binding ``host`` without keys would let strangers in."""
+    """Raise SecurityError if other hosts could reach ``host`` and there are no keys."""
     if keys is None and not is_loopback(host):
         raise SecurityError(
-            f"{host} can be reached from other machines, and there are no cluster keys: whoever"
-            " connects could run code here. Make keys with `zray-node keygen`, or bind 127.0.0.1"
+            f"{host} can be reached from other machines, and there are no cluster keys, so"
+            " any program that connects could run code here. Create keys with `zray-node"
+            " keygen`, or bind 127.0.0.1"
         )
 
 
@@ -37,11 +34,11 @@ def endpoint(host: str, port: int) -> str:
 
 
 def dials_ipv6(address: str, *, by_name: bool) -> bool:
-    """Return whether a socket of libzmq must be told to use IPv6 to reach "tcp://HOST:PORT".
+    """Return whether a libzmq socket needs the IPV6 option to reach "tcp://HOST:PORT".
 
     Args:
-        address: a name in it may stand for addresses of both kinds, and libzmq takes one.
-        by_name: what names are taken for: whether who dials is bound to IPv6 itself.
+        by_name: the result for a host name. A name may resolve to both address families while
+            libzmq uses only one, so the caller passes whether its own port is bound to IPv6.
     """
     host = address.removeprefix("tcp://").rpartition(":")[0]
     if host.startswith("["):
@@ -54,27 +51,24 @@ def dials_ipv6(address: str, *, by_name: bool) -> bool:
 
 
 def numeric(host: str) -> str:
-    """Return the IP address to bind for a host; libzmq takes a name for that of an interface.
+    """Resolve a host to an IP address to bind, or raise OSError.
 
-    Raises OSError where it has none.
+    libzmq would interpret a name as the name of a network interface.
     """
     bare = host.strip("[]")
     if bare == "localhost":
-        return "127.0.0.1"  # Some machines call ::1 so, too, and others could not know.
-    found = sockets.getaddrinfo(bare, None, type=sockets.SOCK_STREAM, flags=sockets.AI_PASSIVE)
-    return str(found[0][4][0])
+        return "127.0.0.1"  # Some hosts resolve it to ::1, which peers cannot know.
+    candidates = sockets.getaddrinfo(bare, None, type=sockets.SOCK_STREAM, flags=sockets.AI_PASSIVE)
+    return str(candidates[0][4][0])
 
 
 def advertised(host: str, port: int, advertise: str | None) -> str:
-    """Return the endpoint that others are told.
-
-    Raises ValueError where ``advertise`` has a port that is no number.
-    """
+    """Return the endpoint to advertise. Raise ValueError if ``advertise`` has an invalid port."""
     if advertise:
-        name, colon, given = advertise.rpartition(":")
+        name, colon, advertised_port = advertise.rpartition(":")
         if not colon or advertise.endswith("]") or (":" in name and not name.endswith("]")):
-            return endpoint(advertise, port)  # No port in it, or a bare IPv6 address.
-        return endpoint(name, int(given))
+            return endpoint(advertise, port)  # It has no port, or is a bare IPv6 address.
+        return endpoint(name, int(advertised_port))
     bare = host.strip("[]")
     if bare in ("0.0.0.0", "::", "*"):
         return endpoint(_outward_address(bare), port)
@@ -82,13 +76,13 @@ def advertised(host: str, port: int, advertise: str | None) -> str:
 
 
 def address_towards(address: str) -> str:
-    """Return the address of this machine that the host of "tcp://HOST:PORT" can reach.
+    """Return the local address on the route to "tcp://HOST:PORT".
 
-    Raises OSError where the host has no address, or there is no way to it.
+    Raises OSError if the host cannot be resolved or has no route.
     """
     host = address.removeprefix("tcp://").rpartition(":")[0].strip("[]")
-    found = sockets.getaddrinfo(host, 9, type=sockets.SOCK_DGRAM)
-    return _address_on_the_way(found[0][0], str(found[0][4][0]))
+    candidates = sockets.getaddrinfo(host, 9, type=sockets.SOCK_DGRAM)
+    return _address_on_the_way(candidates[0][0], str(candidates[0][4][0]))
 
 
 def is_here(address: str) -> bool:
@@ -102,7 +96,7 @@ def is_here(address: str) -> bool:
 
 
 def _outward_address(wildcard: str) -> str:
-    """Return this machine's address on the way out; its loopback where there is no way out."""
+    """Return the local address on the default route, or loopback if there is no such route."""
     family, target, loopback = sockets.AF_INET, "192.0.2.1", "127.0.0.1"
     if wildcard == "::":
         family, target, loopback = sockets.AF_INET6, "2001:db8::1", "::1"
@@ -114,12 +108,11 @@ def _outward_address(wildcard: str) -> str:
 
 def _address_on_the_way(family: sockets.AddressFamily, target: str) -> str:
     with sockets.socket(family, sockets.SOCK_DGRAM) as probe:
-        probe.connect((target, 9))  # Chooses a route, sends nothing.
+        probe.connect((target, 9))  # This selects a route and sends nothing.
         return str(probe.getsockname()[0])
 
 
 def is_free(host: str, port: int) -> bool:
-    """Return whether a TCP port of this machine could be bound just now."""
     family, kind, _protocol, _name, address = sockets.getaddrinfo(
         numeric(host), port, type=sockets.SOCK_STREAM
     )[0]

@@ -1,11 +1,7 @@
-"""Would they let us in? What can be learnt of ports without joining a cluster.
+"""Tests ports and keys without joining a cluster.
 
-What    binding_trouble(): whether a port of this machine is free; troubles(): whether nodes are
-        reached at their ports, and they and we know each other's keys; echo_trouble(): whether
-        what is sent to an address arrives at a port of ours.
-Never   says a word of zray's own protocol: for a node it is a member that came and went, and where
-        it is none a handshake that was refused.
-Spec    RFC 37 (ZMTP 3.1), the greeting.
+The checks send no zray message. A node sees only a connection that opens and closes, or a rejected
+handshake.
 """
 
 from __future__ import annotations
@@ -25,34 +21,33 @@ from zray.net.poller import READABLE, new_poller
 _NAME_BYTES = 8
 _TOKEN_BYTES = 16
 _SIGNATURE_BYTES = 10
-_SOMEBODY_ELSE = "somebody else is there: what is sent to it does not arrive here"
+_SOMEBODY_ELSE = "another program answers there, so connections to that address do not arrive here"
 
 
 def troubles(
     addresses: Sequence[str], keys: ClusterKeys | None, role: Role, timeout_s: float
 ) -> dict[str, str]:
-    """Return why nodes' ports do not let us in, by address; those that do are not in it.
+    """Try a handshake with each address, and return the reasons for the failures, by address.
 
-    Blocks for up to ``timeout_s`` where somebody does not answer, and as long again to find out
-    why, for each of those.
+    The call blocks for up to ``timeout_s``, and for as long again per silent address to diagnose
+    it.
 
     Args:
-        addresses: "tcp://HOST:PORT" of both kinds of ports.
-        keys: whose key to show; None: without.
-        role: which of them.
-        timeout_s: seconds to wait.
+        addresses: peer ports and bulk ports, as "tcp://HOST:PORT".
+        keys: the keys to present, or None for plain TCP.
+        role: the role whose key is presented.
 
-    Raises SecurityError where there is no key to show.
+    Raises SecurityError if there is no key for the role.
     """
     context = zmq.Context()
-    by_name = any("[" in each for each in addresses)
+    by_name = any("[" in target for target in addresses)
     links = Links(context, os.urandom(_NAME_BYTES), keys, role, ipv6_names=by_name)
     poller = new_poller()
     poller.register(links.descriptor, READABLE)
     silent, refused = dict.fromkeys(addresses), dict[str, str]()
     try:
-        for each in silent:
-            links.connect(each.encode(), each)
+        for target in silent:
+            links.connect(target.encode(), target)
         deadline = time.monotonic() + timeout_s
         while silent and (left_s := deadline - time.monotonic()) > 0:
             poller.poll(left_s)
@@ -66,9 +61,9 @@ def troubles(
         poller.close()
         links.close(0)
         context.destroy(0)
-    # Not before the handshakes: a node counts who hangs up in one among those it has refused.
-    for each in silent:
-        refused[each] = _greeting_trouble(each, timeout_s) or "the handshake does not end"
+    # Probe only after the handshakes, because a node counts an aborted handshake as a rejection.
+    for target in silent:
+        refused[target] = _greeting_trouble(target, timeout_s) or "the handshake does not complete"
     return refused
 
 
@@ -78,30 +73,30 @@ def _greeting_trouble(address: str, timeout_s: float) -> str:
             signature = stream.recv(_SIGNATURE_BYTES, socket.MSG_WAITALL)
     except OSError as error:
         return _reason(error, timeout_s)
-    # Whoever binds a port of libzmq speaks first: 0xFF, eight bytes of padding, 0x7F.
+    # A libzmq listener sends its greeting first: 0xFF, eight bytes of padding, 0x7F (RFC 37).
     if len(signature) < _SIGNATURE_BYTES or (signature[0], signature[-1]) != (0xFF, 0x7F):
-        return "something else than zray listens there"
+        return "a program other than zray listens there"
     return ""
 
 
 def echo_trouble(host: str, port: int, advertised: str, timeout_s: float) -> str:
-    """Return why what is sent to ``advertised`` does not arrive at a port of ours, "" if it does.
+    """Check that connections to ``advertised`` arrive at a local port. Return the error, or "".
 
-    Listens there for the time: nobody else may.
+    The check listens on the port itself, so the port must be free.
 
     Args:
-        host: to bind, port: 0: any.
-        advertised: "tcp://HOST:PORT"; port 0: the one that is bound.
-        timeout_s: seconds to wait.
+        host: the address to bind.
+        port: the port to bind, or 0 for any.
+        advertised: "tcp://HOST:PORT". Port 0 stands for the bound port.
     """
     token, bound = os.urandom(_TOKEN_BYTES), numeric(host)
     family = socket.AF_INET6 if ":" in bound else socket.AF_INET
-    name, _, at = advertised.removeprefix("tcp://").rpartition(":")
+    name, _, advertised_port = advertised.removeprefix("tcp://").rpartition(":")
     try:
         with socket.create_server((bound, port), family=family) as server:
-            own = int(server.getsockname()[1])
-            # The kernel takes connections in before anybody accepts them: one thread is enough.
-            with _connected(f"{name}:{int(at) or own}", timeout_s) as stream:
+            bound_port = int(server.getsockname()[1])
+            # The kernel completes connections before accept(), so one thread is enough.
+            with _connected(f"{name}:{int(advertised_port) or bound_port}", timeout_s) as stream:
                 stream.sendall(token)
                 return "" if _arrives(server, token, timeout_s) else _SOMEBODY_ELSE
     except OSError as error:
@@ -109,12 +104,7 @@ def echo_trouble(host: str, port: int, advertised: str, timeout_s: float) -> str
 
 
 def binding_trouble(host: str, port: int) -> str:
-    """Return why a port of this machine cannot be bound, "" where it can just now.
-
-    Args:
-        host: an address of this machine, or a name of one.
-        port: 0: any.
-    """
+    """Return why a local port (0 for any) cannot be bound, or "" if it can."""
     try:
         bound = numeric(host)
         family = socket.AF_INET6 if ":" in bound else socket.AF_INET
@@ -138,7 +128,7 @@ def _arrives(server: socket.socket, token: bytes, timeout_s: float) -> bool:
                 if stream.recv(len(token), socket.MSG_WAITALL) == token:
                     return True
             except OSError:
-                continue  # Somebody else's connection.
+                continue  # This was another program's connection.
     return False
 
 

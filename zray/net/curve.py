@@ -1,10 +1,12 @@
-"""CURVE keys: who is a member of the cluster, on disk and at the door.
+"""A member's CURVE keys, and the ZAP handler that authenticates connections.
 
-What    ClusterKeys: a folder with a member's own pairs and the list of all keys (acl.py), which
-        changes while nodes run. The ZAP handler that libzmq asks for every handshake: the newest
-        list answers. A key has a role: node, client (a driver: may ship code), gateway (may call,
-        may not ship code).
-Never   lets in what it cannot look up; writes a secret where others can read it, or prints one.
+ClusterKeys represents a key directory, which holds the member's own key pairs and a copy of the ACL
+(acl.py). The ACL changes while nodes run, and each handshake is checked against the newest version.
+Every key has a role: a node or a client (a driver) may ship code, whereas a gateway may only call
+existing actors.
+
+Authentication fails closed: a key that cannot be looked up is rejected. Secret keys are never
+printed, and never written where other users can read them.
 """
 
 from __future__ import annotations
@@ -31,15 +33,15 @@ ZAP_DOMAIN = b"zray"
 
 _FORMAT = 2
 CALLER_FILE = "caller.env"
-"""What a program gets that calls through a gateway."""
+"""The credentials file for a program that calls through a gateway."""
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 _FOUNDER = "head"
-"""The member that makes a cluster's keys."""
+"""The name of the member that creates a cluster's keys."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyPair:
-    """One CURVE key pair, both halves in Z85 (40 bytes)."""
+    """A CURVE key pair, with both halves in Z85 (40 bytes)."""
 
     public: bytes
     secret: bytes = field(repr=False)
@@ -47,28 +49,25 @@ class KeyPair:
 
 @dataclass(frozen=True, slots=True)
 class _Own:
-    """What a folder has the secrets of, in one role."""
+    """The key pairs that a directory holds for one role."""
 
     member: str
     pairs: tuple[KeyPair, ...]
-    """The first is the one in use, further ones are listed and wait."""
+    """The active pair, followed by pairs that are listed but not in use."""
 
 
 @dataclass(slots=True)
 class _Table:
-    """What one version of the file says. Replaced, never changed, once others can see it."""
+    """The contents of the key file. Once published, an instance is replaced and never modified."""
 
     own: dict[Role, _Own]
     roster: Roster
     changes: tuple[ListedKey, ...] = ()
-    """What was changed in this folder, and the cluster has not taken over yet."""
+    """Local changes that the cluster has not accepted yet."""
 
 
 def make_pair() -> KeyPair:
-    """Return a new key pair.
-
-    Raises SecurityError where this build of libzmq has no CURVE.
-    """
+    """Return a new key pair. Raise SecurityError if libzmq was built without CURVE."""
     if not zmq.has("curve"):
         raise SecurityError("this libzmq was built without CURVE: install pyzmq from PyPI (>=27.3)")
     public, secret = zmq.curve_keypair()
@@ -76,144 +75,126 @@ def make_pair() -> KeyPair:
 
 
 def default_directory() -> str:
-    """Return the folder of this user's cluster keys."""
     return os.path.join(os.path.expanduser("~"), ".zray", "cluster")
 
 
 class ClusterKeys:
-    """The keys in one folder. Reading is safe from any thread.
+    """The keys in one directory. Any thread may read them.
 
-    Args:
-        directory: absolute or relative path; use create() or load() rather than this.
-        table: what the file says.
-        seen: which version of the file was read.
+    Use create(), load() or ensure() instead of the constructor.
     """
 
-    def __init__(self, directory: str, table: _Table, seen: key_files.Identity) -> None:
+    def __init__(self, directory: str, contents: _Table, file_version: key_files.Identity) -> None:
         self.directory = directory
         self.revision = 0
-        """Grows with every change that reload() or adopt() finds."""
-        self._table = table
-        self._seen = seen
+        """A counter of the changes that reload() and apply_agreed() have found."""
+        self._table = contents
+        self._seen = file_version
 
     @classmethod
     def create(cls, directory: str | None = None) -> ClusterKeys:
-        """Make the folder of a new cluster, an authority's, with one pair for each role in it.
+        """Create the key directory of a new cluster, with one pair for each role.
 
-        Raises SecurityError where keys are there already, or the folder is open to others.
+        The directory becomes the cluster's first authority. Raises SecurityError if it already
+        holds keys or is accessible to other users.
         """
         own: dict[Role, _Own] = {}
-        roster = Roster(os.urandom(16).hex(), (_FOUNDER,), 0, ())
+        acl = Roster(os.urandom(16).hex(), (_FOUNDER,), 0, ())
         for role in LINKED:
             member = _FOUNDER if role is Role.NODE else str(role)
             own[role] = _Own(member, (make_pair(),))
-            roster = roster.with_key(own[role].pairs[0].public, member, role, int(time.time()))
-        return cls._make(directory or default_directory(), _Table(own, roster))
+            acl = acl.with_key(own[role].pairs[0].public, member, role, int(time.time()))
+        return cls._make(directory or default_directory(), _Table(own, acl))
 
     @classmethod
-    def _make(cls, directory: str, table: _Table) -> ClusterKeys:
+    def _make(cls, directory: str, contents: _Table) -> ClusterKeys:
         path = os.path.abspath(directory)
         key_files.make_folder(path)
         with key_files.locked(path):
             if key_files.has_keys(path):
                 raise SecurityError(
-                    f"{path} holds cluster keys already: use them, change them with `zray-node"
-                    " keys`, or choose another folder"
+                    f"{path} holds cluster keys already: use them, change them with"
+                    " `zray-node keys`, or choose another directory"
                 )
-            key_files.write(path, _plain(table))
+            key_files.write(path, _plain(contents))
         return cls.load(path)
 
     @classmethod
     def load(cls, directory: str | None = None) -> ClusterKeys:
-        """Read the keys in a folder.
-
-        Raises SecurityError where there are none, or others can read them.
-        """
+        """Read a key directory. Raise SecurityError if it has no keys or others can read them."""
         path = os.path.abspath(directory or default_directory())
         return cls(path, *_read(path))
 
     @classmethod
     def ensure(cls, directory: str | None = None) -> ClusterKeys:
-        """Read the keys in a folder, where there are none make them first.
-
-        Raises SecurityError where those that are there cannot be used.
-        """
+        """Load the keys, creating them if needed. Raise SecurityError if they are unusable."""
         path = os.path.abspath(directory or default_directory())
         if not key_files.has_keys(path):
             try:
                 return cls.create(path)
             except SecurityError:
-                if not key_files.has_keys(path):  # Else somebody made them at the same time.
+                # Otherwise another process created them concurrently.
+                if not key_files.has_keys(path):
                     raise
         return cls.load(path)
 
     def reload(self) -> bool:
-        """Read the file again if it is another one by now; return whether it is.
+        """Read the file again if it has changed, and return whether it has.
 
-        Raises SecurityError where the new one cannot be used; the old table stays in force.
+        Raises SecurityError if the new file is unusable; the old contents then stay in force.
         """
         if key_files.identity(self.directory) == self._seen:
             return False
-        table, seen = _read(self.directory)
+        contents, file_version = _read(self.directory)
         known = self._table.roster
-        if known.cluster == table.roster.cluster and known.version > table.roster.version:
-            # What we were told since counts more than a file from before.
-            table = _Table(table.own, _joined(known, table.changes), table.changes)
-        self._table, self._seen = table, seen
+        if known.cluster == contents.roster.cluster and known.version > contents.roster.version:
+            # An ACL received from the cluster takes precedence over an older file.
+            contents = _Table(contents.own, _joined(known, contents.changes), contents.changes)
+        self._table, self._seen = contents, file_version
         self.revision += 1
         return True
 
-    # -- what is known -----------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------
 
     @property
     def roster(self) -> Roster:
-        """The list of all keys that this member knows of."""
+        """The newest ACL that this member knows."""
         return self._table.roster
 
     @property
     def is_authority(self) -> bool:
-        """Whether keys are listed and revoked in this folder."""
+        """Whether this directory may change the ACL."""
         own = self._table.own.get(Role.NODE)
         return own is not None and own.member in self._table.roster.authorities
 
     @property
     def changes(self) -> tuple[ListedKey, ...]:
-        """What was changed in this folder, and the cluster has not taken over yet."""
+        """Local changes that the cluster has not accepted yet."""
         return self._table.changes
 
     def member(self, role: Role) -> str:
-        """Return what this folder's holder is called in a role.
-
-        Raises SecurityError where it has no such role.
-        """
+        """Return this directory's member name for a role. Raise SecurityError if it has none."""
         return self._own(role).member
 
     def _own(self, role: Role) -> _Own:
         own = self._table.own.get(role)
         if own is None:
             raise SecurityError(
-                f"{self.directory} has no {role} key: have one made on the head, `zray-node keys"
-                f" issue NAME --role {role}`"
+                f"{self.directory} has no {role} key: create one on the head with"
+                f" `zray-node keys issue NAME --role {role}`"
             )
         return own
 
     @property
     def roles(self) -> list[Role]:
-        """The roles that this folder has secrets for."""
         return list(self._table.own)
 
     def pairs(self, role: Role) -> tuple[KeyPair, ...]:
-        """Return all pairs of ours for a role, the one in use first.
-
-        Raises SecurityError where this folder has no secret for it.
-        """
+        """Return a role's pairs, the active one first. Raise SecurityError if there are none."""
         return self._own(role).pairs
 
     def pair(self, role: Role) -> KeyPair:
-        """Return the pair in use for a role.
-
-        Raises SecurityError where this folder has no secret for it, or it was revoked.
-        """
+        """Return a role's active pair. Raise SecurityError if it is missing or revoked."""
         own = self._own(role)
         by_public = self._table.roster.by_public
         for pair in own.pairs:
@@ -221,35 +202,35 @@ class ClusterKeys:
             if listed is not None and listed.state is not KeyState.REVOKED:
                 return pair
         raise SecurityError(
-            f"{self.directory} has no {role} key that counts: those of {own.member} were revoked."
-            " Have another one made on the head (`zray-node keys issue`)"
+            f"{self.directory} has no valid {role} key: the keys of {own.member} were"
+            " revoked. Create another one on the head with `zray-node keys issue`"
         )
 
-    def server_keys(self, given: Iterable[bytes] = ()) -> list[bytes]:
-        """Return the public keys a node may show, the likeliest first.
+    def server_keys(self, known_keys: Iterable[bytes] = ()) -> list[bytes]:
+        """Return the public keys that a node may present, the most likely first.
 
         Args:
-            given: keys that it is known by: it may show any of the same members, and those of
-                these that nobody here knows; none: it may be any node.
+            known_keys: keys that the node is known by. Each stands for all valid keys of its
+                member, or for itself if it is not listed. If there are none, the keys of all nodes
+                are returned.
         """
-        roster = self._table.roster
-        if not given:
-            return roster.node_keys()
-        found: dict[bytes, None] = {}
-        for key in given:
-            listed = roster.by_public.get(key)
+        acl = self._table.roster
+        if not known_keys:
+            return acl.node_keys()
+        candidates: dict[bytes, None] = {}
+        for key in known_keys:
+            listed = acl.by_public.get(key)
             if listed is None:
-                found[key] = None
+                candidates[key] = None
             else:
-                found.update(dict.fromkeys(roster.valid_keys(listed.member)))
-        return list(found)
+                candidates.update(dict.fromkeys(acl.valid_keys(listed.member)))
+        return list(candidates)
 
     def role_of(self, public: bytes, *, retired: bool = False) -> Role | None:
-        """Return the role of a public key (Z85), None for a stranger's.
+        """Return the role of a valid public key (Z85), or None.
 
         Args:
-            public: the key.
-            retired: also keys that open no new connection.
+            retired: whether to accept retired keys as well.
         """
         listed = self._table.roster.by_public.get(public)
         if listed is None or listed.state is KeyState.REVOKED:
@@ -257,204 +238,215 @@ class ClusterKeys:
         return listed.role if retired or listed.state is KeyState.VALID else None
 
     def is_revoked(self, public: bytes) -> bool:
-        """Return whether a key that was a member's must not be believed any more."""
         listed = self._table.roster.by_public.get(public)
         return listed is not None and listed.state is KeyState.REVOKED
 
     def member_of(self, public: bytes) -> str:
-        """Return whose key this is or was, "" for a stranger's."""
+        """Return the member that owns or owned a key, or "" if the key is not listed."""
         listed = self._table.roster.by_public.get(public)
         return "" if listed is None else listed.member
 
-    # -- changes, in an authority's folder ---------------------------------------------------------
+    # -- changes, which only an authority may make -----------------------------------------------
 
     def add(self, role: Role) -> KeyPair:
-        """Make and list a further pair of our own for a role: the first step of a rotation."""
+        """Create and list another pair for one of this directory's roles (rotation, step 1)."""
         pair = make_pair()
-        with self._changing() as table:
+        with self._changing() as contents:
             own = self._own(role)
-            table.own[role] = _Own(own.member, (*own.pairs, pair))
-            table.roster = table.roster.with_key(pair.public, own.member, role, int(time.time()))
+            contents.own[role] = _Own(own.member, (*own.pairs, pair))
+            contents.roster = contents.roster.with_key(
+                pair.public, own.member, role, int(time.time())
+            )
         return pair
 
     def activate(self, role: Role) -> KeyPair:
-        """Use our newest pair of a role from now on: the second step, when all nodes know it."""
-        with self._changing() as table:
+        """Switch to a role's newest pair, once all nodes know it (rotation, step 2)."""
+        with self._changing() as contents:
             *others, newest = self._own(role).pairs
-            table.own[role] = _Own(self.member(role), (newest, *others))
+            contents.own[role] = _Own(self.member(role), (newest, *others))
         return newest
 
-    def retire(self, who: Role | str) -> list[bytes]:
-        """Let no key of a member but its newest open a new connection: the third step.
+    def retire(self, target: Role | str) -> list[bytes]:
+        """Retire a member's old keys, and return them (rotation, step 3).
 
-        Connections that are open stay: see revoke(). Returns the keys that were retired.
+        Unlike revoke(), this leaves open connections alone.
 
         Args:
-            who: a member's name, or the role of our own pairs: the one in use stays.
+            target: a member's name, or one of this directory's roles. This directory's members keep
+                their active key, and any other member keeps its newest.
         """
-        with self._changing() as table:
+        with self._changing() as contents:
             own = next(
-                (each for role, each in table.own.items() if who in (role, each.member)), None
+                (each for role, each in contents.own.items() if target in (role, each.member)), None
             )
-            member = str(who) if own is None else own.member
-            valid = table.roster.valid_keys(member)
+            member = str(target) if own is None else own.member
+            valid = contents.roster.valid_keys(member)
             if not valid:
-                raise SecurityError(f"{member} has no key that counts: see `zray-node keys list`")
-            kept = valid[0] if own is None else own.pairs[0].public
-            gone = [key for key in valid if key != kept]
-            table.roster = table.roster.with_state(gone, KeyState.RETIRED)
-            self._drop_secrets(table, gone)
-        return gone
+                raise SecurityError(f"{member} has no valid key: see `zray-node keys list`")
+            current = valid[0] if own is None else own.pairs[0].public
+            removed = [key for key in valid if key != current]
+            contents.roster = contents.roster.with_state(removed, KeyState.RETIRED)
+            self._drop_secrets(contents, removed)
+        return removed
 
     def admit(self, public: bytes, role: Role, member: str = "") -> None:
-        """List a public key whose secret is kept elsewhere.
+        """List a public key whose secret key this directory does not hold.
 
-        Raises SecurityError where it is no key, or its member has another role.
+        Raises SecurityError if the key is malformed or its member has another role.
         """
         check_key(public, "the key to admit")
-        with self._changing() as table:
+        with self._changing() as contents:
             name = member or f"{role}-{z85.decode(public)[:4].hex()}"
-            table.roster = table.roster.with_key(public, name, role, int(time.time()))
+            contents.roster = contents.roster.with_key(public, name, role, int(time.time()))
 
     def issue(self, member: str, role: Role, directory: str) -> ClusterKeys:
-        """Make a member, or a further key of one, in a folder of its own to be copied to it.
+        """Create a key for a new or existing member, in a directory that is to be copied to it.
 
-        Raises SecurityError where the folder holds keys already, the name is none or is that of a
-        member of another role.
+        Raises SecurityError if the directory already holds keys, the name is invalid, or the member
+        has another role.
         """
         self._check_new(member)
         if key_files.has_keys(os.path.abspath(directory)):
-            raise SecurityError(f"{directory} holds cluster keys already: choose another folder")
+            raise SecurityError(f"{directory} holds cluster keys already: choose another directory")
         pair = make_pair()
-        with self._changing() as table:
-            table.roster = table.roster.with_key(pair.public, member, role, int(time.time()))
+        with self._changing() as contents:
+            contents.roster = contents.roster.with_key(pair.public, member, role, int(time.time()))
         return self._hand_out(directory, role, _Own(member, (pair,)))
 
     def _check_new(self, member: str) -> None:
         check_name(member)
         if member in tuple(Role):
-            raise SecurityError(f"{member!r} is a role: call the member something else")
+            raise SecurityError(f"{member!r} is a role: choose another name for the member")
 
     def issue_caller(self, member: str, directory: str) -> str:
-        """Make a key for a program that calls through a gateway; returns the file that has it.
+        """Create a key for a program that calls through a gateway, and return the file's path.
 
-        Whoever reads it has nothing of zray: it is text for a shell, with the key of the gateway.
-
-        Raises what issue() raises.
+        The program need not have zray installed, so the file consists of shell assignments and
+        includes the gateway's public key. Raises the same errors as issue().
         """
         self._check_new(member)
         pair = make_pair()
-        with self._changing() as table:
-            table.roster = table.roster.with_key(pair.public, member, Role.CALLER, int(time.time()))
+        with self._changing() as contents:
+            contents.roster = contents.roster.with_key(
+                pair.public, member, Role.CALLER, int(time.time())
+            )
             keys = {
                 "GATEWAY_KEY": self._gateway_key(),
                 "CALLER_KEY": pair.public,
                 "CALLER_SECRET": pair.secret,
             }
-            # Z85 has no quotes.
+            # Z85 contains no quote characters.
             text = "".join(f"{name}='{key.decode()}'\n" for name, key in keys.items())
             return key_files.write_text(os.path.abspath(directory), CALLER_FILE, text)
 
     def _gateway_key(self) -> bytes:
-        """Return what a gateway shows: our own pair of this role, else the newest one listed."""
+        """Return this directory's gateway key, or else the newest valid one in the ACL."""
         if Role.GATEWAY in self._table.own:
             return self.pair(Role.GATEWAY).public
         for key in reversed(self._table.roster.keys):
             if key.role is Role.GATEWAY and key.state is KeyState.VALID:
                 return key.public
         raise SecurityError(
-            "the cluster has no gateway key that counts: `zray-node keys issue NAME --role gateway`"
+            "the cluster has no valid gateway key: create one with `zray-node keys issue"
+            " NAME --role gateway`"
         )
 
     def export(self, directory: str, role: Role) -> ClusterKeys:
-        """Write a folder with our own pairs of one role, for who is to share them.
+        """Copy this directory's pairs for one role into a new directory, for sharing.
 
-        Raises SecurityError where the folder holds keys already.
+        Raises SecurityError if that directory already holds keys.
         """
         self.pair(role)
         return self._hand_out(directory, role, self._own(role))
 
     def _hand_out(self, directory: str, role: Role, own: _Own) -> ClusterKeys:
-        roster = self._table.roster
+        acl = self._table.roster
         if role is not Role.NODE:
-            # Who lets nobody in need not know who else is a member.
-            roster = roster.of_nodes_and(own.member)
-        return self._make(directory, _Table({role: own}, roster))
+            # Members that authenticate only nodes need not know the other members.
+            acl = acl.of_nodes_and(own.member)
+        return self._make(directory, _Table({role: own}, acl))
 
-    def revoke(self, who: bytes | str) -> list[bytes]:
-        """Shut a key, or all keys of a member, out for good; connections they opened are cut.
+    def revoke(self, target: bytes | str) -> list[bytes]:
+        """Permanently revoke a key, or all keys of a member, and return the revoked keys.
 
-        Returns the keys. Raises SecurityError where there is none, or it is the one that this
-        folder is obeyed for.
+        Their connections are closed. Raises SecurityError if no key matches, or if this node's
+        active key would be revoked.
         """
-        with self._changing() as table:
-            gone = [
+        with self._changing() as contents:
+            removed = [
                 key.public
-                for key in table.roster.keys
-                if who in (key.public, key.member) and key.state is not KeyState.REVOKED
+                for key in contents.roster.keys
+                if target in (key.public, key.member) and key.state is not KeyState.REVOKED
             ]
-            if not gone:
-                raise SecurityError(f"{_text(who)} is no key or member that counts here")
-            if table.own[Role.NODE].pairs[0].public in gone:
+            if not removed:
                 raise SecurityError(
-                    f"{_text(who)} is what this node shows now: activate another key of it first"
-                    " (`zray-node keys add`, `activate`)"
+                    f"{_text(target)} matches no key or member that could be revoked"
                 )
-            table.roster = table.roster.with_state(gone, KeyState.REVOKED)
-            self._drop_secrets(table, gone)
-        return gone
+            if contents.own[Role.NODE].pairs[0].public in removed:
+                raise SecurityError(
+                    f"{_text(target)} includes this node's active key: activate another key"
+                    " first (`zray-node keys add`, then `zray-node keys activate`)"
+                )
+            contents.roster = contents.roster.with_state(removed, KeyState.REVOKED)
+            self._drop_secrets(contents, removed)
+        return removed
 
-    def _drop_secrets(self, table: _Table, gone: list[bytes]) -> None:
-        for role, own in table.own.items():
-            left = tuple(pair for pair in own.pairs if pair.public not in gone)
-            table.own[role] = _Own(own.member, left)
+    def _drop_secrets(self, contents: _Table, removed: list[bytes]) -> None:
+        for role, own in contents.own.items():
+            remaining = tuple(pair for pair in own.pairs if pair.public not in removed)
+            contents.own[role] = _Own(own.member, remaining)
 
     @contextlib.contextmanager
     def _changing(self) -> Generator[_Table]:
-        """Give a copy to change; write and read it while no other process does the same."""
+        """Lock the directory, yield a copy of its contents to modify, then save and reload it."""
         with key_files.locked(self.directory):
             self.reload()
             if not self.is_authority:
                 raise SecurityError(
-                    f"keys are changed in the folder of {' or '.join(self.roster.authorities)},"
-                    f" where the cluster's tables are: what {self.directory} says, nobody else"
-                    " would believe"
+                    "keys can be changed only in the key directory of"
+                    f" {' or '.join(self.roster.authorities)}, where the GCS tables are:"
+                    f" the cluster would ignore changes in {self.directory}"
                 )
             before = self._table
-            table = _Table(dict(before.own), before.roster)
-            yield table
+            contents = _Table(dict(before.own), before.roster)
+            yield contents
             known = before.roster.by_public
-            new = {key.public: key for key in table.roster.keys if known.get(key.public) != key}
-            table.changes = tuple({**{key.public: key for key in before.changes}, **new}.values())
-            key_files.write(self.directory, _plain(table))
+            new = {key.public: key for key in contents.roster.keys if known.get(key.public) != key}
+            contents.changes = tuple(
+                {**{key.public: key for key in before.changes}, **new}.values()
+            )
+            key_files.write(self.directory, _plain(contents))
         self.reload()
 
-    # -- what the cluster says ---------------------------------------------------------------------
+    # -- synchronization with the cluster --------------------------------------------------------
 
     def wanted(self, agreed: Roster | None, authorities: Collection[str] = ()) -> Roster:
-        """Return what the list that the cluster has agreed on should become, as seen from here.
+        """Return the ACL that this directory proposes to the cluster.
 
         Args:
-            agreed: as it is; None: there is none yet.
-            authorities: who is to be one; none: as it is.
+            agreed: the cluster's current ACL, or None if it has none yet.
+            authorities: the new authorities; empty to leave them unchanged.
 
-        Raises SecurityError where there would be too many keys.
+        Raises SecurityError if the ACL would have too many keys.
         """
-        own = self._table.roster
-        if agreed is None or agreed.cluster != own.cluster:
-            agreed = own  # Or it is of other keys, from before these were made.
-        # An older one than what all were told is from a backup: nobody revoked may come back.
-        changes = own.keys if own.version > agreed.version else self._table.changes
-        found = agreed.with_changes(changes, own.version)
+        local = self._table.roster
+        if agreed is None or agreed.cluster != local.cluster:
+            agreed = local  # An ACL of another cluster name predates these keys.
+        # An ACL older than the local one was restored from a backup. Merge all local keys into it,
+        # so that no revoked key becomes valid again.
+        changes = local.keys if local.version > agreed.version else self._table.changes
+        proposal = agreed.with_changes(changes, local.version)
         if authorities:
-            found = found.with_authorities(authorities, max(found.version, own.version) + 1)
-        return found
+            proposal = proposal.with_authorities(
+                authorities, max(proposal.version, local.version) + 1
+            )
+        return proposal
 
     def agree(self, offered: Roster) -> bool:
-        """Take over what the cluster has agreed on; returns whether anything of it is new.
+        """Apply the ACL that the cluster has agreed on, and return whether the local one changed.
 
-        What was changed here and is not in it yet goes on to count here. Of an older list only
-        what is new counts, above all who was revoked.
+        Local changes that it lacks stay in force. An older ACL contributes only the keys and states
+        that are new here, above all revocations.
         """
         before = self._table
         self._table = _following(before, offered)
@@ -462,42 +454,40 @@ class ClusterKeys:
             return False
         self.revision += 1
         with contextlib.suppress(OSError, SecurityError), key_files.locked(self.directory):
-            table, seen = _read(self.directory)
-            kept = _following(table, offered)
-            if kept != table:
-                key_files.write(self.directory, _plain(kept), replaces=seen)
+            contents, file_version = _read(self.directory)
+            updated = _following(contents, offered)
+            if updated != contents:
+                key_files.write(self.directory, _plain(updated), replaces=file_version)
         return self._table.roster != before.roster
 
     def adopt(self, plain: Any, sender_key: bytes) -> bool:
-        """Take over a newer list from an authority; returns whether it is one.
+        """Apply an ACL that an authority has sent, and return whether it was newer.
 
-        It is kept in the file, and where that can't be written for as long as this process lives.
+        The ACL is saved to the file. If that fails, it still applies for the life of this process.
 
         Args:
-            plain: what Roster.plain() gave.
-            sender_key: the public key that its sender has proven to hold.
+            plain: the result of Acl.to_plain().
+            sender_key: the sender's authenticated public key.
 
-        Raises SecurityError where it is no list, or not from an authority of this cluster.
+        Raises SecurityError if the ACL is invalid or not from an authority of this cluster.
         """
         offered = read_roster(plain)
         known = self._table.roster
         if offered.cluster != known.cluster:
-            raise SecurityError("a list of keys of another cluster")
+            raise SecurityError("the key list belongs to another cluster")
         if self.member_of(sender_key) not in known.authorities or self.is_revoked(sender_key):
-            raise SecurityError("a list of keys from who may not change it")
+            raise SecurityError("the key list comes from a member that may not change it")
         return offered.version > known.version and self.agree(offered)
 
 
 class ZapHandler:
-    """Answers libzmq's question whether a peer may come in, for all sockets of one context.
+    """The ZAP handler (RFC 27) that authenticates peers for all sockets of one context.
 
-    Make it before the first bind: what libzmq asks while nobody answers, it takes as yes where
-    ZAP_ENFORCE_DOMAIN is off. secure_server() sets that, so the two belong together.
+    Create it before the first bind. Without a handler libzmq accepts every peer, unless
+    ZAP_ENFORCE_DOMAIN is set, so use it together with secure_server().
 
     Args:
-        context: one context has one handler.
-        keys: the members.
-        admits: the roles that may come in.
+        admits: the roles that may connect.
     """
 
     def __init__(
@@ -513,118 +503,120 @@ class ZapHandler:
         self._socket.bind(_ZAP_ENDPOINT)
         self.descriptor = int(self._socket.get(zmq.FD))
         self.refused: Counter[str] = Counter()
-        """Handshakes refused, by reason."""
+        """The number of rejected handshakes, by reason."""
 
     def serve(self) -> bool:
-        """Answer all that has been asked; return whether anything was."""
-        asked = False
+        """Answer all pending requests, and return whether there were any."""
+        had_requests = False
         while True:
             try:
                 request = self._socket.recv_multipart(zmq.DONTWAIT)
             except zmq.Again:
-                return asked
-            asked = True
+                return had_requests
+            had_requests = True
             self._socket.send_multipart(self._answer(request))
 
     def _answer(self, request: list[bytes]) -> list[bytes]:
-        number = request[1] if len(request) > 1 else b""
+        request_id = request[1] if len(request) > 1 else b""
         if len(request) != 7:
-            return self._refuse(number, "malformed")
+            return self._refuse(request_id, "malformed")
         version, _request_id, domain, _address, _routing_id, mechanism, client_key = request
         if version != b"1.0" or domain != ZAP_DOMAIN:
-            return self._refuse(number, "malformed")
+            return self._refuse(request_id, "malformed")
         if mechanism != b"CURVE" or len(client_key) != 32:
-            return self._refuse(number, "mechanism")
+            return self._refuse(request_id, "mechanism")
         public = z85.encode(client_key)
         try:
             self._keys.reload()
         except SecurityError:
-            # A table that cannot be read says nothing of who has been shut out since.
-            return self._refuse(number, "unreadable keys")
+            # An unreadable file may contain new revocations, so fail closed.
+            return self._refuse(request_id, "unreadable keys")
         role = self._keys.role_of(public)
         if role is None:
             known = self._keys.member_of(public)
-            return self._refuse(number, "key that counts no more" if known else "unknown key")
+            return self._refuse(request_id, "key that counts no more" if known else "unknown key")
         if role not in self._admits:
-            return self._refuse(number, f"key of a {role}")
-        return [b"1.0", number, b"200", b"OK", public, b""]
+            return self._refuse(request_id, f"key of a {role}")
+        return [b"1.0", request_id, b"200", b"OK", public, b""]
 
-    def _refuse(self, number: bytes, reason: str) -> list[bytes]:
+    def _refuse(self, request_id: bytes, reason: str) -> list[bytes]:
         self.refused[reason] += 1
-        return [b"1.0", number, b"400", b"not a member", b"", b""]
+        return [b"1.0", request_id, b"400", b"not a member", b"", b""]
 
     def close(self) -> None:
-        """Give the socket back; close what it guards first."""
+        """Close the handler. Close the sockets that it guards first."""
         self._socket.close(0)
 
 
 def secure_server(socket: zmq.Socket[bytes], pair: KeyPair) -> None:
-    """Make a socket that is to be bound a CURVE server that fails closed."""
+    """Configure an unbound socket as a CURVE server that fails closed."""
     socket.setsockopt(zmq.CURVE_SERVER, 1)
     socket.setsockopt(zmq.CURVE_SECRETKEY, pair.secret)
     socket.setsockopt(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
-    # Without it a missing handler would let in everybody who knows our public key.
+    # Without this option, a missing handler would admit any peer that knows the public key.
     socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
 
 def secure_client(socket: zmq.Socket[bytes], pair: KeyPair, server_key: bytes) -> None:
-    """Make a socket that is to be connected speak to the holder of ``server_key`` only."""
+    """Configure an unconnected socket to talk only to the holder of ``server_key``."""
     socket.setsockopt(zmq.CURVE_PUBLICKEY, pair.public)
     socket.setsockopt(zmq.CURVE_SECRETKEY, pair.secret)
     socket.setsockopt(zmq.CURVE_SERVERKEY, server_key)
 
 
-# -- the file --------------------------------------------------------------------------------------
+# -- the key file --------------------------------------------------------------------------------
 
 
 def _read(directory: str) -> tuple[_Table, key_files.Identity]:
-    plain, seen = key_files.read(directory)
+    plain, file_version = key_files.read(directory)
     try:
-        return _parse(plain), seen
+        return _parse(plain), file_version
     except (ValueError, TypeError, KeyError, AttributeError, SecurityError) as error:
-        where = os.path.join(directory, key_files.FILE)
-        raise SecurityError(f"{where} is no file of cluster keys: {error}") from None
+        path = os.path.join(directory, key_files.FILE)
+        raise SecurityError(f"{path} is not a valid cluster key file: {error}") from None
 
 
 def _parse(plain: Any) -> _Table:
     if plain["format"] != _FORMAT:
-        raise ValueError(f"format {plain['format']!r}, this release reads {_FORMAT}")
+        raise ValueError(
+            f"it has format {plain['format']!r}, and this release reads format {_FORMAT}"
+        )
     own: dict[Role, _Own] = {}
-    for role, each in plain["own"].items():
-        check_name(each["member"])
-        pairs = (KeyPair(a.encode(), b.encode()) for a, b in each["pairs"])
-        own[Role(role)] = _Own(each["member"], tuple(map(_checked, pairs)))
+    for role, entry in plain["own"].items():
+        check_name(entry["member"])
+        pairs = (KeyPair(a.encode(), b.encode()) for a, b in entry["pairs"])
+        own[Role(role)] = _Own(entry["member"], tuple(map(_checked, pairs)))
     changes = tuple(read_key(*row) for row in plain.get("changes", ()))
     return _Table(own, read_roster(plain["roster"]), changes)
 
 
-def _joined(roster: Roster, changes: Iterable[ListedKey]) -> Roster:
-    """Return a list with changes on top of it, as far as there is room for them."""
+def _joined(acl: Roster, changes: Iterable[ListedKey]) -> Roster:
+    """Return the ACL with the changes merged in, or unchanged if they do not fit."""
     try:
-        return roster.with_changes(changes, 0)
+        return acl.with_changes(changes, 0)
     except SecurityError:
-        return roster
+        return acl
 
 
-def _following(table: _Table, agreed: Roster) -> _Table:
-    """Return what a file says when the cluster has agreed on a list."""
-    if agreed.cluster != table.roster.cluster:
-        return table
-    if agreed.version < table.roster.version:
-        return _Table(table.own, _joined(table.roster, agreed.keys), table.changes)
-    left = tuple(agreed.lacks(table.changes))
-    return _Table(table.own, _joined(agreed, left), left)
+def _following(contents: _Table, agreed: Roster) -> _Table:
+    """Return the key file's contents after the cluster has agreed on an ACL."""
+    if agreed.cluster != contents.roster.cluster:
+        return contents
+    if agreed.version < contents.roster.version:
+        return _Table(contents.own, _joined(contents.roster, agreed.keys), contents.changes)
+    pending = tuple(agreed.lacks(contents.changes))
+    return _Table(contents.own, _joined(agreed, pending), pending)
 
 
 def _checked(pair: KeyPair) -> KeyPair:
     check_key(pair.public, "a public key")
     check_key(pair.secret, "a secret key")
     if zmq.curve_public(pair.secret) != pair.public:
-        raise ValueError(f"the secret of {pair.public!r} belongs to another key")
+        raise ValueError(f"the secret key of {pair.public!r} does not match it")
     return pair
 
 
-def _plain(table: _Table) -> dict[str, Any]:
+def _plain(contents: _Table) -> dict[str, Any]:
     return {
         "format": _FORMAT,
         "own": {
@@ -632,12 +624,12 @@ def _plain(table: _Table) -> dict[str, Any]:
                 "member": own.member,
                 "pairs": [[pair.public.decode(), pair.secret.decode()] for pair in own.pairs],
             }
-            for role, own in table.own.items()
+            for role, own in contents.own.items()
         },
-        "roster": table.roster.plain(),
-        "changes": [key.plain() for key in table.changes],
+        "roster": contents.roster.plain(),
+        "changes": [key.plain() for key in contents.changes],
     }
 
 
-def _text(who: bytes | str) -> str:
-    return who.decode(errors="replace") if isinstance(who, bytes) else who
+def _text(target: bytes | str) -> str:
+    return target.decode(errors="replace") if isinstance(target, bytes) else target

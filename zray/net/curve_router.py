@@ -1,11 +1,9 @@
-"""A TCP port of a node: one ROUTER that only receives, and only from members.
+"""An authenticated TCP port: a ROUTER socket behind CURVE (RFC 26) and ZAP (RFC 27).
 
-What    Both ports of a node are one of these: who may shake hands (curve.py), how many may be
-        connected and what each may send (tcp_connections.py), who is behind each connection, whose
-        connections end because a key was revoked, and which key the port itself shows, which
-        changes while connections live.
-Never   sends; believes what a peer says of itself before its key; unpickles.
-Spec    RFC 26 (CURVE), RFC 27 (ZAP).
+The peer port, the bulk port and the gateway's port are all built on this class. It combines
+authentication (curve.py) with connection limits (tcp_connections.py), identifies the peer of each
+connection, closes the connections of revoked keys, and rotates the port's own key without dropping
+connections. A peer's claims about itself are trusted only as far as its key supports them.
 """
 
 from __future__ import annotations
@@ -24,11 +22,11 @@ from .poller import READABLE, new_poller
 from .tcp_connections import CONNECTIONS_MAX, Connection, Connections
 
 PROPERTY = "X-zray"
-"""Of the handshake's metadata: what a peer calls itself, and the token of its stream."""
+"""The handshake metadata property that carries a peer's name and stream token."""
 
 _PEER_BYTES_MAX = 64
 _NAMES_MAX = 4096
-"""Names that somebody had, remembered with whose they are."""
+"""The number of peer names whose owner is remembered."""
 _KEEPALIVE_S = ((zmq.TCP_KEEPALIVE_IDLE, 10), (zmq.TCP_KEEPALIVE_INTVL, 5))
 _KEEPALIVE_PROBES = 3
 
@@ -37,15 +35,15 @@ Socket = zmq.Socket[bytes]
 
 @frozen
 class Caller:
-    """Who is behind a connection.
+    """The authenticated peer of a connection.
 
     Args:
-        peer: what it calls itself, b"" where it does not.
-        token: of its stream: differs for every one that it begins.
-        role: of its key. NODE where the port has no keys.
-        key: its public key (Z85), b"" where the port has no keys.
-        member: whose key that is, "" where the port has no keys.
-        address: the IP address it dialled from.
+        peer: the name that the peer announced, or b"".
+        token: a random value that is new for each stream that the peer starts.
+        role: the role of its key; NODE if the port has no keys.
+        key: its public key (Z85); b"" if the port has no keys.
+        member: the owner of that key; "" if the port has no keys.
+        address: its IP address.
     """
 
     peer: bytes
@@ -57,28 +55,27 @@ class Caller:
 
 
 class GuardedPort:
-    """The ROUTER, and all that stands before it.
+    """A ROUTER socket with authentication and connection limits.
 
-    Poll ``descriptors`` for reading; when one is, receive from ``socket`` until there is nothing,
-    call serve() until it returns False, and take ``ended``. Call sweep() some times a second.
+    Poll ``descriptors`` for reading. When one is readable, drain ``socket``, call serve() until it
+    returns False, and empty ``ended``. Call tick() several times a second.
 
     Args:
-        context: of this port alone among ports: a context has one ZAP handler.
-        keys: the members; None only on loopback, where everybody on this machine is let in.
-        host: IP address to bind, or "localhost"; "0.0.0.0" and "::" are all of this machine's. A
-            path is that of a unix socket.
-        port: 0: one that is free.
-        frame_bytes_max: the largest frame; a longer one ends its connection.
-        queue_messages_max: messages of one peer that wait here before TCP holds it back.
-        handshake_s: seconds until a peer must have shown its key.
-        connections_max: TCP connections open at a time.
-        role: whose key to show.
-        admits: the roles whose keys are let in.
-        probes: whether who connects says something at once, as our own do (announce()); those of
-            others may be silent for hours, or begin with much.
+        context: a context without other ports, because a context has only one ZAP handler.
+        keys: the cluster's keys. None is allowed only on loopback, and admits every local program.
+        host: the IP address to bind, "localhost", a wildcard address, or a unix socket's path.
+        port: the port, or 0 for any free one.
+        frame_bytes_max: the size limit of a frame. A larger frame closes its connection.
+        queue_messages_max: the messages queued per peer before TCP applies backpressure.
+        handshake_s: the handshake timeout.
+        role: the role whose key the port presents.
+        admits: the roles that may connect.
+        probes: whether peers send an empty message right after the handshake, as announce()
+            arranges. Third-party clients may instead stay silent for hours or start with a large
+            message.
 
-    Raises SecurityError where others than this machine could reach a port without keys; OSError
-    where the address cannot be bound.
+    Raises SecurityError if other hosts could reach a port without keys, and OSError if the address
+    cannot be bound.
     """
 
     def __init__(
@@ -103,12 +100,12 @@ class GuardedPort:
         self._role = role
         self._revision = 0 if keys is None else keys.revision
         self.server_key = b"" if keys is None else keys.pair(role).public
-        """What who dials has to expect; another one when the key in use was changed."""
+        """The public key that peers must expect. It changes with a key rotation."""
         self._callers: dict[int, tuple[Connection, Caller]] = {}
         self._names: OrderedDict[bytes, tuple[str, Role]] = OrderedDict()
         self._host = host
         self._listeners = PathListener(host) if is_path else Listeners(host, port)
-        # Before the bind: RFC 27 asks for it, and nobody may slip through in between.
+        # RFC 27 requires the handler before the bind, so that no peer connects unchecked.
         self._zap: ZapHandler | None = None
         try:
             self._zap = None if keys is None else ZapHandler(context, keys, admits)
@@ -141,7 +138,8 @@ class GuardedPort:
         self.descriptors = (int(self.socket.get(zmq.FD)), self._control.fileno())
         self._arrivals.register(self.descriptors[0], READABLE)
         self.ended = self._connections.ended
-        """Routing ids whose connection has ended, after their last message; for the caller."""
+        """The routing ids of closed connections, in order after their last messages. The caller
+        removes them."""
 
     def _set_options(self, frame_bytes_max: int, queue_max: int, handshake_s: float) -> None:
         socket = self.socket
@@ -149,31 +147,29 @@ class GuardedPort:
         socket.setsockopt(zmq.RCVHWM, queue_max)
         socket.setsockopt(zmq.MAXMSGSIZE, frame_bytes_max)
         socket.setsockopt(zmq.HANDSHAKE_IVL, int(handshake_s * 1000))
-        # No ZMTP heartbeats: with a finite queue they end connections that are merely slow, and
-        # have ended whole processes by an assertion. Leases tell of the dead, TCP of the reset.
+        # ZMTP heartbeats stay off: with a bounded queue they close connections that are merely
+        # slow, and they have crashed processes with an assertion. Leases detect dead nodes, and TCP
+        # keepalive detects dead connections.
         keep_alive(socket)
 
     def address(self, advertise: str | None) -> str:
-        """Return where others reach it, as "tcp://HOST:PORT".
-
-        Raises ValueError where ``advertise`` has a port that is no number.
-        """
+        """Return the endpoint to advertise. Raise ValueError if ``advertise`` has a bad port."""
         return advertised(self._host, self.port, advertise)
 
-    # -- every wake --------------------------------------------------------------------------------
+    # -- on every event loop iteration -----------------------------------------------------------
 
     def serve(self) -> bool:
-        """Answer handshakes and see who came and went; return whether there was anything."""
+        """Handle handshakes, connects and disconnects, and return whether there were any."""
         if not self._control.poll(0):
             return False
-        asked = self._zap is not None and self._zap.serve()
-        return self._connections.serve() or asked
+        had_handshakes = self._zap is not None and self._zap.serve()
+        return self._connections.serve() or had_handshakes
 
     def identify(self, routing_id: bytes, frame: zmq.Frame) -> tuple[Connection, Caller | None]:
-        """Look at the first message of a connection: who is behind it, None where it is cut.
+        """Identify a connection by its first message. The peer is None if it was rejected.
 
-        What libzmq and ZAP say of it comes first in its metadata, so that a peer which claims
-        another's User-Id or descriptor in its own part is not heard.
+        The properties set by libzmq and ZAP come first in the metadata, so a peer cannot override
+        its User-Id or descriptor with properties of its own.
         """
         descriptor = int(frame.get(zmq.SRCFD))
         connection = self._connections.name(routing_id, descriptor)
@@ -181,65 +177,65 @@ class GuardedPort:
         key, role, member = b"", Role.NODE, ""
         if self._keys is not None:
             key = str(frame.get("User-Id")).encode()
-            found = self._keys.role_of(key, retired=True)
-            if found is None:
+            listed_role = self._keys.role_of(key, retired=True)
+            if listed_role is None:
                 self.cut(connection, "revoked key")
                 return connection, None
-            role, member = found, self._keys.member_of(key)
-        caller = Caller(peer, token, role, key, member, str(frame.get("Peer-Address")))
-        if peer and not self._is_its_own(caller):
+            role, member = listed_role, self._keys.member_of(key)
+        peer_info = Caller(peer, token, role, key, member, str(frame.get("Peer-Address")))
+        if peer and not self._is_its_own(peer_info):
             self.cut(connection, "name of another")
             return connection, None
-        self._callers[descriptor] = connection, caller
-        return connection, caller
+        self._callers[descriptor] = connection, peer_info
+        return connection, peer_info
 
-    def _is_its_own(self, caller: Caller) -> bool:
-        """Tie a name to the member that has it first: nobody else is believed to be that one.
+    def _is_its_own(self, peer_info: Caller) -> bool:
+        """Bind a peer name to the first member that uses it; return whether the peer may use it.
 
-        A node takes its name from who is none. Names are of one life of a node, and who makes up
-        many loses the oldest of its own first.
+        A node may take a name from a member of another role. A name lasts for one incarnation of a
+        node. If there are too many names, the member with the most loses its oldest one.
         """
-        own = caller.member, caller.role
-        owner = self._names.setdefault(caller.peer, own)
-        self._names.move_to_end(caller.peer)
-        if owner != own:
-            if caller.role is not Role.NODE or owner[1] is Role.NODE:
+        claimant = peer_info.member, peer_info.role
+        owner = self._names.setdefault(peer_info.peer, claimant)
+        self._names.move_to_end(peer_info.peer)
+        if owner != claimant:
+            if peer_info.role is not Role.NODE or owner[1] is Role.NODE:
                 return False
-            self._names[caller.peer] = own
+            self._names[peer_info.peer] = claimant
         if len(self._names) > _NAMES_MAX:
-            most, _count = Counter(self._names.values()).most_common(1)[0]
-            del self._names[next(name for name, each in self._names.items() if each == most)]
+            greediest, _count = Counter(self._names.values()).most_common(1)[0]
+            del self._names[next(name for name, each in self._names.items() if each == greediest)]
         return True
 
     def expect(self, peer: bytes, key: bytes) -> None:
-        """Believe that somebody is ``peer`` only where it shows a key of the same member."""
+        """Reserve a peer name for the owner of ``key``, and disconnect any impostor."""
         if self._keys is None:
             return
         owner = self._keys.member_of(key), self._keys.role_of(key, retired=True) or Role.NODE
         self._names[peer] = owner
         self._names.move_to_end(peer)
-        for connection, caller in self._callers.values():
-            is_liar = caller.peer == peer and (caller.member, caller.role) != owner
-            if is_liar and self._connections.has(connection):
+        for connection, peer_info in self._callers.values():
+            is_impostor = peer_info.peer == peer and (peer_info.member, peer_info.role) != owner
+            if is_impostor and self._connections.has(connection):
                 self.cut(connection, "name of another")
 
     def cut(self, connection: Connection, reason: str) -> None:
-        """Shut a connection down; what it has sent and nobody has read is not to be believed."""
+        """Shut a connection down. The caller must discard its unread messages."""
         self._connections.cut(connection.descriptor, reason)
 
-    # -- some times a second -----------------------------------------------------------------------
+    # -- periodic work ---------------------------------------------------------------------------
 
     def sweep(self, *, drained: bool) -> list[bytes]:
-        """Cut who sends without end or whose key was revoked, and show the key in use.
+        """Enforce the traffic limits and apply key changes.
 
         Args:
-            drained: all complete messages were received: see Connections.sweep().
+            drained: whether all complete messages have been received (see ConnectionTracker.tick).
 
-        Returns the routing ids of those whose key was revoked. Raises SecurityError where the
-        folder of keys has become unusable: nobody new is let in until it is mended, connections
-        that are open stay.
+        Returns the routing ids of the connections that were closed because of a revoked key. Raises
+        SecurityError if the key directory has become unusable; open connections then stay, and new
+        ones are rejected until it is repaired.
         """
-        # To ask the socket itself would swallow the edge that its descriptor is polled for.
+        # Querying the socket itself would consume the event of its edge-triggered descriptor.
         self._connections.sweep(drained=drained and not self._arrivals.poll(0))
         keys = self._keys
         if keys is None:
@@ -248,19 +244,19 @@ class GuardedPort:
         if keys.revision == self._revision:
             return []
         self._revision = keys.revision
-        shut_out: list[bytes] = []
-        for descriptor, (connection, caller) in list(self._callers.items()):
+        revoked: list[bytes] = []
+        for descriptor, (connection, peer_info) in list(self._callers.items()):
             if not self._connections.has(connection):
                 del self._callers[descriptor]
-            elif keys.role_of(caller.key, retired=True) is not caller.role:
+            elif keys.role_of(peer_info.key, retired=True) is not peer_info.role:
                 del self._callers[descriptor]
                 self.cut(connection, "revoked key")
-                shut_out.append(connection.routing_id)
+                revoked.append(connection.routing_id)
         self._show_key_in_use(keys)
-        return shut_out
+        return revoked
 
     def _show_key_in_use(self, keys: ClusterKeys) -> None:
-        """Let new connections expect our new key; those that are open keep theirs."""
+        """Present the active key to new connections. Open connections keep the old key."""
         pair = keys.pair(self._role)
         if pair.public == self.server_key:
             return
@@ -270,18 +266,17 @@ class GuardedPort:
 
     @property
     def refused(self) -> Counter[str]:
-        """Connections and handshakes refused so far, by reason; may be asked from any thread."""
-        # Copied in one step each: the port's own thread goes on counting.
-        found = Counter(dict(self._connections.refused))
+        """The number of rejected connections and handshakes, by reason (any thread)."""
+        # Copy each counter atomically, because the port's thread keeps counting.
+        counts = Counter(dict(self._connections.refused))
         if self._zap is not None:
-            found.update(dict(self._zap.refused))
-        return found
+            counts.update(dict(self._zap.refused))
+        return counts
 
     def __len__(self) -> int:
         return len(self._connections)
 
     def close(self) -> None:
-        """Close the port and what belongs to it."""
         self._close_sockets()
         self._control.close()
         self._arrivals.close()
@@ -294,7 +289,7 @@ class GuardedPort:
 
 
 def keep_alive(socket: Socket) -> None:
-    """Let TCP find out within half a minute that a silent peer's machine is gone."""
+    """Enable TCP keepalive, which detects a dead host within half a minute."""
     socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
     for option, seconds in _KEEPALIVE_S:
         socket.setsockopt(option, seconds)
@@ -302,17 +297,17 @@ def keep_alive(socket: Socket) -> None:
 
 
 def announce(socket: Socket, peer: bytes, token: bytes) -> None:
-    """Let a socket that is to be connected say, with its key, what it calls itself."""
+    """Configure an unconnected socket to announce its name and token in the handshake."""
     socket.setsockopt(zmq.METADATA, f"{PROPERTY}:{peer.hex()}.{token.hex()}".encode())
-    # An empty message first: the port knows whose connection it is before anything is said.
+    # An initial empty message lets the port identify the connection before any traffic.
     socket.setsockopt(zmq.PROBE_ROUTER, 1)
 
 
 def _announced(frame: zmq.Frame) -> tuple[bytes, bytes]:
-    """Return (peer, token) of a handshake's metadata, both b"" where there are none."""
+    """Return (peer, token) from the handshake's metadata, or empty values if it has none."""
     try:
         peer, _dot, token = str(frame.get(PROPERTY)).partition(".")
         name = bytes.fromhex(peer)
         return (name, bytes.fromhex(token)) if len(name) <= _PEER_BYTES_MAX else (b"", b"")
     except (zmq.ZMQError, ValueError):
-        return b"", b""  # A client of its own making, which need not have a name.
+        return b"", b""  # A third-party client need not have a name.

@@ -1,9 +1,8 @@
-"""One stream between two processes of a host, and what is on its way in it.
+"""A direct channel: one ZMTP stream between two processes of a node.
 
-What    Bytes read lie in the edge until they are whole messages, and those are handed over in the
-        step that forgets the bytes: an exception from outside, wherever it comes, loses none and
-        repeats none. What is to leave lies in its outflow.
-Never   says who the peer is: its edges do, by the token it shows.
+The channel is interrupt-safe. It buffers bytes until they form complete messages, then delivers the
+messages and discards the bytes in one atomic step, so an asynchronous exception neither loses nor
+repeats a message. direct_transport.py authenticates the peer.
 """
 
 from __future__ import annotations
@@ -23,16 +22,16 @@ from .zmtp import COMMAND, LENGTH, LONG, MORE, Message
 
 _GREETING_BYTES = 64
 _READY_BYTES_MAX = 512
-"""Longest frame of a peer that has not shown its token."""
+"""The size limit of a frame from an unauthenticated peer."""
 _FRAMES_MAX = 1024
-"""Frames of one message."""
+"""The limit on the frames of one message."""
 
 Deliver = Callable[["Edge", list[bytes], bytes], Message | None]
-"""Given a message's first frames and its last one: returns the message, None where it is none."""
+"""Builds a message from its leading frames and its last frame, or returns None to drop it."""
 
 
 class Inbound:
-    """What an edge has read and nobody has been given yet: replaced as a whole, in one step."""
+    """The undelivered input of a channel. It is replaced as a whole, in one atomic step."""
 
     __slots__ = ("counts", "flags", "frames", "large", "received")
 
@@ -42,25 +41,25 @@ class Inbound:
         frames: list[bytes],
         flags: int = 0,
         large: bytearray | None = None,
-        begun: int = 0,
+        initial_bytes: int = 0,
     ) -> None:
         self.received = received
-        """Pieces as the kernel gave them."""
+        """The results of recv(), unparsed."""
         self.frames = frames
-        """Of a message whose last frame is not here."""
+        """The leading frames of an incomplete message."""
         self.flags = flags
         self.large = large
-        """A long frame on its way: read into place, so that it is not copied with each piece."""
-        self.counts = [begun]
-        """How many of its bytes came each time."""
+        """An incomplete large frame. It is read in place, which avoids a copy for each read."""
+        self.counts = [initial_bytes]
+        """The number of bytes that each read has added to ``large``."""
 
 
 class Edge:
-    """One stream to one peer.
+    """A stream to one peer.
 
     Args:
-        sock: connected, and not blocking.
-        peer: whom we wanted, None where it has come to us.
+        sock: a connected non-blocking socket.
+        peer: the expected peer, or None for an accepted connection.
     """
 
     __slots__ = (
@@ -86,21 +85,21 @@ class Edge:
         self.descriptor = sock.fileno()
         self.peer = peer
         self.trusted = False
-        """Its READY has shown that it is who it says, or whom we wanted."""
+        """The peer's READY command has authenticated it."""
         self.is_direct = False
-        """It is of a process of this node that speaks for itself, and has shown that it is one."""
+        """The peer is an authenticated process of this node."""
         self.brings = False
-        """It is the node's, for what processes of other nodes say."""
+        """The peer is the node, which relays messages from processes of other nodes."""
         self.is_mailbox = False
-        """The node speaks here for itself, through a ZeroMQ socket."""
+        """The peer is the node's ZeroMQ socket, which carries the node's own messages."""
         self.inbound = Inbound([], [])
         self.outflow = Outflow(sock)
 
     def read(self, arrived: deque[Message]) -> bool | None:
-        """Read what there is; False at the stream's end.
+        """Read the available bytes, and return False at the end of the stream.
 
-        None: that was one short frame, or a header and a payload, and lies in ``arrived`` already.
-        So it is mostly. Else greeting() or take_apart() has to look at it.
+        None means that the fast path has appended a single short message to ``arrived``, which is
+        the common case. After True, the caller must call greeting() or parse().
         """
         inbound = self.inbound
         received = inbound.received
@@ -129,10 +128,10 @@ class Edge:
         return None
 
     def only_message(self, first: bytes) -> bytes | None:
-        """Return the last frame of a message that is all there is; it stays here.
+        """Return the last frame if the input is exactly one message, without consuming it.
 
         Args:
-            first: the frames before it, as they are on the wire.
+            first: the expected leading frames, in wire format.
         """
         inbound = self.inbound
         received = inbound.received
@@ -147,7 +146,7 @@ class Edge:
         return None
 
     def greeting(self) -> bytes | None:
-        """Return the body of the peer's first frame once it is here; it stays here."""
+        """Return the body of the peer's first frame, if it is complete, without consuming it."""
         data = b"".join(self.inbound.received)
         if len(data) < _GREETING_BYTES + 2:
             return None
@@ -169,23 +168,23 @@ class Edge:
         return data[start : start + length]
 
     def believe(self, ready: bytes) -> None:
-        """The peer has greeted as it should: its messages follow."""
+        """Consume the greeting, and mark the peer as authenticated."""
         data = b"".join(self.inbound.received)
-        behind = _GREETING_BYTES + (9 if data[_GREETING_BYTES] & LONG else 2) + len(ready)
-        rest = Inbound([data[behind:]], [])
+        offset = _GREETING_BYTES + (9 if data[_GREETING_BYTES] & LONG else 2) + len(ready)
+        rest = Inbound([data[offset:]], [])
         at_once(partial(setattr, self, "inbound", rest), partial(setattr, self, "trusted", True))
 
     def take_apart(self, arrived: deque[Message], deliver: Deliver) -> None:
-        """Append the messages that are complete to ``arrived``, and keep the rest.
+        """Append the complete messages to ``arrived``, and keep the remaining bytes.
 
-        Raises RemoteProtocolError where it is no ZMTP, or too long.
+        Raises RemoteProtocolError if the input is not ZMTP or exceeds a limit.
         """
         inbound = self.inbound
         if inbound.large is not None:
             self._take_large(inbound, arrived, deliver)
             return
         received = inbound.received
-        found: list[Message] = []
+        messages: list[Message] = []
         frames = inbound.frames
         data, at, end = b"", 0, 0
         for data, at in _joined(received):
@@ -198,12 +197,14 @@ class Edge:
                     (length,) = LENGTH.unpack_from(data, at + 1)
                     start = at + 9
                     if length > EDGE_MESSAGE_BYTES_MAX:
-                        raise RemoteProtocolError(f"a frame of {length} bytes on an edge")
+                        raise RemoteProtocolError(f"a frame of {length} bytes on a direct channel")
                 if end - start < length:
                     if length > READ_BYTES:
                         large = bytearray(length)
                         large[: end - start] = data[start:]
-                        self._go_on(arrived, found, Inbound([], frames, flags, large, end - start))
+                        self._go_on(
+                            arrived, messages, Inbound([], frames, flags, large, end - start)
+                        )
                         return
                     break
                 at = start + length
@@ -212,21 +213,20 @@ class Edge:
                     if len(frames) >= _FRAMES_MAX:
                         raise RemoteProtocolError(f"a message of more than {_FRAMES_MAX} frames")
                     if frames is inbound.frames:
-                        frames = [*frames]  # Those stay as they are until we are through.
+                        frames = [*frames]  # The original must stay unchanged until the commit.
                     frames.append(body)
                 elif not flags & COMMAND:
                     message = deliver(self, frames, body)
                     if message is not None:
-                        found.append(message)
+                        messages.append(message)
                     if frames:
                         frames = []
         if at == end and not frames and not inbound.frames:
-            at_once(partial(arrived.extend, found), received.clear)
+            at_once(partial(arrived.extend, messages), received.clear)
         else:
-            self._go_on(arrived, found, Inbound([data[at:]] if at < end else [], frames))
+            self._go_on(arrived, messages, Inbound([data[at:]] if at < end else [], frames))
 
     def close(self) -> None:
-        """Close the socket."""
         self.socket.close()
 
     def _take_large(self, inbound: Inbound, arrived: deque[Message], deliver: Deliver) -> None:
@@ -240,28 +240,28 @@ class Edge:
         message = deliver(self, inbound.frames, body)
         self._go_on(arrived, [] if message is None else [message], Inbound([], []))
 
-    def _go_on(self, arrived: deque[Message], found: list[Message], rest: Inbound) -> None:
-        at_once(partial(arrived.extend, found), partial(setattr, self, "inbound", rest))
+    def _go_on(self, arrived: deque[Message], messages: list[Message], rest: Inbound) -> None:
+        at_once(partial(arrived.extend, messages), partial(setattr, self, "inbound", rest))
 
 
 def _joined(received: list[bytes]) -> list[tuple[bytes, int]]:
-    """Return pieces of a stream so that each frame that is here lies in one: (bytes, its start).
+    """Join the reads so that no frame spans two buffers. Return (buffer, start offset) pairs.
 
-    Mostly the second has the rest of one frame and many others. To join all would copy each of a
-    hundred results once more.
+    The second read usually holds the end of one frame and many complete ones. Joining everything
+    would copy all of them once more.
     """
     if len(received) == 2:
-        begun, rest = received
-        head = begun if len(begun) >= 9 else begun + rest[:9]
+        first, rest = received
+        head = first if len(first) >= 9 else first + rest[:9]
         if len(head) >= 9 and head[0] & LONG:
-            behind = 9 + LENGTH.unpack_from(head, 1)[0] - len(begun)
-            if 0 < behind < len(rest):
-                return [(begun + rest[:behind], 0), (rest, behind)]
+            offset = 9 + LENGTH.unpack_from(head, 1)[0] - len(first)
+            if 0 < offset < len(rest):
+                return [(first + rest[:offset], 0), (rest, offset)]
     return [(received[0] if len(received) == 1 else b"".join(received), 0)]
 
 
 class ToRouter(Edge):
-    """The stream to the node's ROUTER, which greets and says nothing else."""
+    """The stream to the node's ROUTER, which sends nothing but its greeting."""
 
     __slots__ = ()
 
@@ -270,5 +270,5 @@ class ToRouter(Edge):
         self.trusted = True
 
     def take_apart(self, arrived: deque[Message], deliver: Deliver) -> None:
-        """Only its end would be news."""
+        """Discard the input. Only the end of this stream matters."""
         self.inbound.received.clear()

@@ -1,14 +1,16 @@
-"""Edges: the direct ways between processes of one host, and a process's one place to receive.
+"""The direct channels of a process, and the single place where it receives messages.
 
-What    Calls and results go over unix streams in ZeroMQ's own wire format (ZMTP 3.1, NULL), read
-        and written by the thread that waits for them. A ZeroMQ socket would hand every message
-        through an I/O thread on both sides: four more wake-ups a round trip, 90 us instead of
-        15 (docs/explanation/architecture.md). The node has ZeroMQ sockets, a ROUTER and a
-        DEALER for each process, which are peers like any other. A ZeroMQ socket on our side would
-        run the handlers of signals in the midst of a message, and lose it where one raises.
-Never   blocks in send: what the kernel does not take is kept and leaves when it can. Believes
-        nobody who has not shown the token of a process of its node (zray/net/tokens.py).
-Spec    RFC 37/ZMTP, in zray/net/zmtp.py.
+Calls and results travel between the processes of a node over unix streams in ZeroMQ's wire format
+(zmtp.py). Only the node uses ZeroMQ sockets, and they connect like any other peer. Drivers and
+workers read and write the streams themselves, in the thread that waits, for two reasons:
+
+- A ZeroMQ socket passes every message through an I/O thread on each side. That adds four wakeups to
+  a round trip, which then takes 90 us instead of 15.
+- pyzmq runs signal handlers in the middle of a message, and loses the message if one raises.
+
+Sending never blocks: bytes that the kernel does not accept are buffered until the socket is
+writable. A peer must present its token (tokens.py) before any of its messages is delivered. Each
+operation can be resumed after an asynchronous exception without losing or repeating a message.
 """
 
 from __future__ import annotations
@@ -43,58 +45,58 @@ from .zmtp import LAST_SHORT, MORE, Message, frame, message_frames, properties_o
 
 _ACCEPTS_MAX = 64
 _SEND_BYTES = 512 * 1024
-"""The kernel takes twice that at a time, if net.core.wmem_max allows: a dozen results of 40 kB.
-What it does not take waits until somebody looks, and threads that run user code look rarely."""
+"""SO_SNDBUF. The kernel doubles it if net.core.wmem_max allows, which fits a dozen results of 40
+kB. Any excess waits for the next poll, and threads that run user code poll rarely."""
 _EDGE_ROUNDS = 2 + 2 * _SEND_BYTES // READ_BYTES
-"""In which all is read that an edge may hold: the first accepts it, the second greets."""
+"""Enough poll rounds to drain a channel, including one to accept it and one for its greeting."""
 _IN, _OUT = READABLE, WRITABLE
 _FORWARDED = frames.pack(messages.FORWARDED, payloads=1)
 _FORWARDED_FIRST = frame(MORE, _FORWARDED)
 
 
 class Edges:
-    """All edges of a process: receive from any, send to any.
+    """All direct channels of a process.
 
     Args:
-        endpoint: where this process listens, below the node's directory.
-        own_id: this process's id.
-        on_stuck: called (any thread) when bytes had to be kept: somebody must poll soon.
+        endpoint: this process's endpoint in the node's directory.
+        on_backlog: called from any thread when work is left over, so a thread must poll soon.
     """
 
     def __init__(self, endpoint: str, own_id: bytes, on_stuck: Callable[[], None]) -> None:
         self.own_id = own_id
         self.endpoint = endpoint
         self.timeout_s: float = -1.0
-        """How long to wait for a message; -1: for ever."""
+        """The timeout of a blocking receive; -1 for none."""
         self.arrived: deque[Message] = deque()
-        """Messages as (sender, header, payloads). One is taken away when it has been obeyed."""
+        """Received messages as (sender, header, payloads). Each is removed after it was handled."""
         self.malformed = 0
         self.forward: Callable[[bytes, list[bytes], Callable[[int], object]], bool] = _no_way
-        """Set by the client: hand a message for a process of another node to ours."""
+        """Passes a message for a remote process to the local node. The client sets it."""
         self._secret = b""
         self._node = b""
         self._node_routing_id = b""
         self._hello = b""
         self._unnamed: dict[int, float] = {}
-        """Descriptors of edges that have not shown a token, oldest first: until when they may."""
+        """The handshake deadlines of unauthenticated channels, by descriptor, oldest first."""
         self._on_stuck = on_stuck
         self._lock = OwnLock()
         self._by_peer: dict[bytes, Edge] = {}
         self._by_fd: dict[int, Edge] = {}
         self.kept: dict[int, int] = {}
-        """Bytes that the kernel has not taken yet, by descriptor."""
+        """The number of bytes that the kernel has not accepted yet, by descriptor."""
         self._serving = False
-        """Whether what was polled is being served: still so at the next look, it was cut off."""
+        """Events are being handled. If this is set at the next poll, that was interrupted."""
         self._sending: list[tuple[Edge, bytes, list[int]]] = []
-        """What is being written, and how much was taken: what stays here was cut off."""
+        """The write in progress and its byte counts. A leftover entry means an interrupted write.
+        """
         self._late: dict[bytes, tuple[str, list[bytes]]] = {}
-        """Peers to whom the kernel could not open a way yet: where they are, and what waits."""
+        """The endpoint and queued messages of each peer whose connect lacked kernel resources."""
         self._is_deaf = False
-        """Nobody is accepted for now: there was no room for one."""
+        """Accepting is paused because the kernel lacked resources."""
         self._reassembly = Reassembly()
         self._epoll = new_poller()
         self._from_node: deque[Message] = deque()
-        """What the node has said, until all that was said before is read."""
+        """The node's messages, held back until the peers' earlier messages have been read."""
         self._server = Listener(path_of(endpoint))
         self._server_fd = self._server.fileno()
         self._epoll.register(self._server_fd, _IN)
@@ -102,40 +104,38 @@ class Edges:
 
     @property
     def descriptor(self) -> int:
-        """Readable whenever there is something to receive."""
+        """A descriptor that is readable whenever there is something to receive."""
         return self._epoll.fileno()
 
     @property
     def stuck(self) -> int:
-        """Edges with bytes that the kernel has not taken yet."""
         return len(self.kept)
 
     @property
     def backlog_bytes(self) -> int:
-        """Those bytes, of all edges."""
         return sum(self.kept.values()) if self.kept else 0
 
     @property
     def is_short(self) -> bool:
-        """Whether the kernel has refused a connection that retry() is to bring about."""
+        """Whether a connect or accept lacked kernel resources, so retry() must be called."""
         return self._is_deaf or bool(self._late)
 
     @property
     def was_cut_off(self) -> bool:
-        """Whether an exception has ended something half done, which the next look completes."""
+        """Whether an exception has interrupted an operation, which the next poll completes."""
         return self._serving or bool(self._sending)
 
     @property
     def is_mine(self) -> bool:
-        """Whether the calling thread holds a lock of ours."""
+        """Whether the calling thread holds the transport's lock."""
         return self._lock.is_mine
 
     def let_go(self) -> None:
-        """Release what an exception has left locked in the calling thread."""
+        """Release the lock if an exception has left it held by the calling thread."""
         self._lock.let_go()
 
     def authorize(self, secret: bytes, node: bytes) -> None:
-        """Say what the node has handed out with WELCOME: nothing is sent or believed before."""
+        """Set the secret from the node's WELCOME. No channel works before this call."""
         self._secret = secret
         self._node = node
         self._node_routing_id = tokens.routing_id(secret, node)
@@ -144,11 +144,11 @@ class Edges:
     # -- receiving -------------------------------------------------------------------------------
 
     def receive(self, blocking: bool = False) -> Message | None:
-        """Return (sender, header, payloads) of the next message, None where there is none (yet)."""
+        """Return the next message as (sender, header, payloads), or None if there is none."""
         return self.arrived.popleft() if self.look(blocking) else None
 
     def look(self, blocking: bool = False) -> bool:
-        """Return whether there is a message, the first of ``arrived``. One thread at a time."""
+        """Read the channels; return whether ``arrived`` has a message. One thread at a time."""
         arrived = self.arrived
         if arrived:
             return True
@@ -157,7 +157,7 @@ class Edges:
         timeout = self.timeout_s if blocking else 0.0
         deadline = 0.0
         while not arrived:
-            # What the node has said while it was heard last has no event of its own any more.
+            # Node messages that arrived during the last drain have no pending event.
             events = self._epoll.poll(0.0 if self._from_node else timeout)
             if not events and not self._from_node and not self._unnamed:
                 break
@@ -168,7 +168,7 @@ class Edges:
             self._serving = False
             if arrived or not blocking or not events:
                 break
-            if timeout > 0:  # Something moved, but no message is complete.
+            if timeout > 0:  # There was activity, but no message is complete.
                 now = time.monotonic()
                 deadline = deadline or now + timeout
                 timeout = deadline - now
@@ -177,124 +177,129 @@ class Edges:
         return bool(arrived)
 
     def resume(self) -> None:
-        """Go on with what an exception from outside has cut off: no event will tell of it again."""
-        self._serving = True  # It may be that another thread is sending, and this is cut off.
+        """Finish the operations that an asynchronous exception has interrupted.
+
+        No event will report them again.
+        """
+        self._serving = True  # Another thread may be sending, and this call may be interrupted too.
         with self._lock:
             self._go_on_sending()
-            for edge in list(self._by_fd.values()):
-                self._push(edge)
+            for channel in list(self._by_fd.values()):
+                self._push(channel)
         self._serve([(each, _IN) for each in (*self._by_fd, self._server_fd)])
         self._hear_node()
         self._serving = False
 
     def _serve(self, events: list[tuple[int, int]]) -> None:
-        """Read, write and accept as polled."""
+        """Read, write and accept according to the polled events."""
         for descriptor, event in events:
-            edge = self._by_fd.get(descriptor)
-            if edge is not None:
+            channel = self._by_fd.get(descriptor)
+            if channel is not None:
                 if event & _OUT:
                     with self._lock:
-                        self._push(edge)
+                        self._push(channel)
                 if event & ~_OUT:
-                    goes_on = edge.read(self.arrived)
-                    if goes_on is not None:
-                        self._take_apart(edge, goes_on)
+                    is_open = channel.read(self.arrived)
+                    if is_open is not None:
+                        self._take_apart(channel, is_open)
             elif descriptor == self._server_fd:
                 self._accept()
         if self._unnamed:
-            self._sweep()  # Last: we may have run user code since a token came, and not looked.
+            self._sweep()  # Do this last: a token may have arrived while user code was running.
 
     def _hear_node(self) -> None:
-        """Take what the node has said, behind what peers had written before they told the node.
+        """Deliver the node's messages after everything that peers had written before them.
 
-        A worker's last replies would else be overtaken by the news of its actor's end.
+        Otherwise the notification of an actor's death could overtake its last replies.
         """
-        said = len(self._from_node)
-        for _ in range(_EDGE_ROUNDS if said else 0):
+        count = len(self._from_node)
+        for _ in range(_EDGE_ROUNDS if count else 0):
             events = self._epoll.poll(0)
             if not events:
                 break
             self._serve(events)
-        for _ in range(said):
+        for _ in range(count):
             move(self._from_node, self.arrived)
 
     def has_message(self) -> bool:
-        """Return whether there is a message, without looking at a socket."""
+        """Return whether a message is buffered, without reading any socket."""
         return bool(self.arrived or self._from_node)
 
-    def _take_apart(self, edge: Edge, goes_on: bool) -> None:
-        """Take the messages out of what an edge has read. If nothing follows, it goes."""
-        if goes_on and self._take_forwarded(edge):
+    def _take_apart(self, channel: Edge, is_open: bool) -> None:
+        """Parse a channel's input, and close the channel if its stream has ended."""
+        if is_open and self._take_forwarded(channel):
             return
         try:
-            if edge.trusted or self._greet(edge):
-                arrived = self._from_node if edge.is_mailbox else self.arrived
-                edge.take_apart(arrived, self._message)
+            if channel.trusted or self._greet(channel):
+                arrived = self._from_node if channel.is_mailbox else self.arrived
+                channel.take_apart(arrived, self._message)
                 self._reassembly.settle()
         except (RemoteProtocolError, struct.error, IndexError):
             self.malformed += 1
-            goes_on = False
-        if not goes_on:
-            self._lose(edge)
+            is_open = False
+        if not is_open:
+            self._lose(channel)
 
-    def _take_forwarded(self, edge: Edge) -> bool:
-        """Take what the node brings from another node's process, if that is one whole message."""
-        envelope = edge.only_message(_FORWARDED_FIRST) if edge.brings else None
+    def _take_forwarded(self, channel: Edge) -> bool:
+        """Take the fast path if the input is exactly one unfragmented relayed message."""
+        envelope = channel.only_message(_FORWARDED_FIRST) if channel.brings else None
         if envelope is None or not self._reassembly.is_whole(envelope):
             return False
         try:
             message = self._reassembly.add(envelope)
         except RemoteProtocolError:
-            return False  # It is counted by who looks closer.
-        steps = (self.arrived.append, edge.inbound.received.pop)
+            return False  # The slow path counts the error.
+        steps = (self.arrived.append, channel.inbound.received.pop)
         run_all(map(called, steps, (message, 0)))
         return True
 
-    def _message(self, edge: Edge, first: list[bytes], last: bytes) -> Message | None:
-        """Return the message of these frames; None where there is none for us."""
-        assert edge.peer is not None
-        if edge.peer != self._node or edge.is_mailbox:
-            return (edge.peer, first[0], [*first[1:], last]) if first else (edge.peer, last, [])
-        # What the node has brought from a process of another node is that process's message.
+    def _message(self, channel: Edge, first: list[bytes], last: bytes) -> Message | None:
+        """Build a message from its frames, or return None if there is nothing to deliver."""
+        assert channel.peer is not None
+        if channel.peer != self._node or channel.is_mailbox:
+            return (
+                (channel.peer, first[0], [*first[1:], last]) if first else (channel.peer, last, [])
+            )
+        # A relayed message counts as a message from the remote process.
         if first != [_FORWARDED]:
-            self.malformed += 1  # It says everything else through the mailbox.
+            self.malformed += 1  # The node sends all other messages through its ZeroMQ socket.
             return None
         try:
             return self._reassembly.add(last)
         except RemoteProtocolError:
-            # Of one process: those of the others that the node brings here are whole.
+            # Keep the channel: the relayed messages of other processes are intact.
             self.malformed += 1
             return None
 
-    def _greet(self, edge: Edge) -> bool:
-        """Whether a peer has shown that it is a process of this node.
+    def _greet(self, channel: Edge) -> bool:
+        """Return whether the peer has authenticated itself as a process of this node.
 
-        Raises RemoteProtocolError where it has shown something else.
+        Raises RemoteProtocolError if its greeting or token is invalid.
         """
-        body = edge.greeting()
+        body = channel.greeting()
         if body is None:
             return False
         properties = properties_of(body)
-        identity = properties.get(b"identity", b"")
-        if edge.peer is None and tokens.is_same(self._node_routing_id, identity):
-            self._unnamed.pop(edge.descriptor, None)
-            edge.peer, edge.is_mailbox = self._node, True
-            edge.believe(body)
+        peer_id = properties.get(b"identity", b"")
+        if channel.peer is None and tokens.is_same(self._node_routing_id, peer_id):
+            self._unnamed.pop(channel.descriptor, None)
+            channel.peer, channel.is_mailbox = self._node, True
+            channel.believe(body)
             return True
-        if edge.peer not in (None, identity) or not tokens.is_token(
-            self._secret, identity, properties.get(b"x-token", b"")
+        if channel.peer not in (None, peer_id) or not tokens.is_token(
+            self._secret, peer_id, properties.get(b"x-token", b"")
         ):
-            raise RemoteProtocolError("an edge to somebody who is not of this node")
-        edge.peer = identity
-        self._unnamed.pop(edge.descriptor, None)
-        if identity != self._node:  # That brings what processes of other nodes say; it never reads.
+            raise RemoteProtocolError("the peer of a direct channel does not belong to this node")
+        channel.peer = peer_id
+        self._unnamed.pop(channel.descriptor, None)
+        if peer_id != self._node:  # The node's relay channel is never written to.
             with self._lock:
-                # Whoever was first stays the way to this peer: one way keeps the order.
-                self._by_peer.setdefault(identity, edge)
-                self._send_late(identity)
-        edge.believe(body)
-        edge.is_direct = identity != self._node
-        edge.brings = not edge.is_direct
+                # Keep sending on the first channel to this peer, which preserves the order.
+                self._by_peer.setdefault(peer_id, channel)
+                self._send_late(peer_id)
+        channel.believe(body)
+        channel.is_direct = peer_id != self._node
+        channel.brings = not channel.is_direct
         return True
 
     def _accept(self) -> None:
@@ -310,7 +315,7 @@ class Edges:
             except OSError as error:
                 if not _has_no_room(error):
                     raise
-                # Refused, it would take its peer's messages with it. Its bytes lie in the kernel.
+                # Closing the connection would lose the peer's messages. Leave them in the kernel.
                 self._epoll.modify(self._server_fd, 0)
                 self._is_deaf = True
                 self._on_stuck()
@@ -320,28 +325,27 @@ class Edges:
                 self._refuse(next(iter(self._unnamed)))
 
     def _sweep(self) -> None:
-        """Refuse those that have shown no token in time."""
         now = time.monotonic()
-        late = itertools.takewhile(lambda each: each[1] < now, list(self._unnamed.items()))
-        for descriptor, _until in late:
+        expired = itertools.takewhile(lambda entry: entry[1] < now, list(self._unnamed.items()))
+        for descriptor, _until in expired:
             self._refuse(descriptor)
 
     def _refuse(self, descriptor: int) -> None:
-        edge = self._by_fd.get(descriptor)
+        channel = self._by_fd.get(descriptor)
         self._unnamed.pop(descriptor, None)
-        if edge is not None:
+        if channel is not None:
             self.malformed += 1
-            self._lose(edge)
+            self._lose(channel)
 
-    def _adopt(self, edge: Edge) -> None:
-        """Take an edge into the poll set; the first it says is who we are."""
-        edge.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BYTES)
+    def _adopt(self, channel: Edge) -> None:
+        """Add a channel to the poll set, and send this process's greeting."""
+        channel.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BYTES)
         with self._lock:
-            with contextlib.suppress(FileExistsError):  # Begun before, and cut off.
-                self._epoll.register(edge.descriptor, _IN)
-            edge.outflow.pieces.append((self._hello, []))
-            self._by_fd[edge.descriptor] = edge
-            self._push(edge)
+            with contextlib.suppress(FileExistsError):  # An earlier attempt was interrupted.
+                self._epoll.register(channel.descriptor, _IN)
+            channel.outflow.pieces.append((self._hello, []))
+            self._by_fd[channel.descriptor] = channel
+            self._push(channel)
 
     # -- sending ---------------------------------------------------------------------------------
 
@@ -349,10 +353,10 @@ class Edges:
         return peer[:NODE_PREFIX_BYTES] != self.own_id[:NODE_PREFIX_BYTES]
 
     def connect(self, peer: bytes, endpoint: str) -> None:
-        """Open the way to a process of this node; a second call does nothing.
+        """Open a channel to a process of this node. The call is idempotent.
 
-        To one of another node the way is through ours, and open. Where the kernel has no room for
-        one more, what is sent to the peer waits until retry() has found some.
+        A remote process needs no channel, because the node relays its messages. If the kernel lacks
+        resources, messages for the peer are queued until retry() succeeds.
         """
         if not self.knows(peer):
             self._reach(peer, endpoint)
@@ -363,14 +367,14 @@ class Edges:
             sock = _connected(path_of(endpoint))
             if sock is None:
                 self._late.pop(peer, None)
-                return  # It has died; the node's word of it is on its way.
+                return  # The peer has died, and the node is about to report it.
             with self._lock:
                 if peer in self._by_peer:
                     sock.close()
                 else:
-                    edge = Edge(sock, peer)
-                    self._adopt(edge)
-                    self._by_peer[peer] = edge
+                    channel = Edge(sock, peer)
+                    self._adopt(channel)
+                    self._by_peer[peer] = channel
                 self._send_late(peer)
         except OSError as error:
             if sock is not None:
@@ -383,15 +387,15 @@ class Edges:
             self._on_stuck()
 
     def _send_late(self, peer: bytes) -> None:
-        """There is a way to a peer: what has waited for one leaves first."""
+        """Send the messages that were queued before the peer had a channel."""
         if peer in self._late:
-            edge, (_endpoint, waiting) = self._by_peer[peer], self._late[peer]
+            channel, (_endpoint, waiting) = self._by_peer[peer], self._late[peer]
             pieces = [(data, list[int]()) for data in waiting]
-            at_once(partial(edge.outflow.pieces.extend, pieces), partial(self._late.pop, peer))
-            self._push(edge)
+            at_once(partial(channel.outflow.pieces.extend, pieces), partial(self._late.pop, peer))
+            self._push(channel)
 
     def retry(self) -> None:
-        """Open and accept what the kernel had no room for. Some times a second while is_short."""
+        """Retry failed connects and accepts. Call it several times a second while needs_retry."""
         if self._is_deaf:
             self._listen_again()
         for peer, (endpoint, _waiting) in list(self._late.items()):
@@ -399,7 +403,8 @@ class Edges:
 
     def _listen_again(self) -> None:
         if self._server.accepted:
-            # It was accepted and could not be polled. No event tells of it, so we knock ourselves.
+            # An accepted socket could not be registered and causes no event. Connect to the
+            # listener to trigger one.
             try:
                 sock = _connected(path_of(self.endpoint))
             except OSError:
@@ -410,30 +415,31 @@ class Edges:
         self._epoll.modify(self._server_fd, _IN)
 
     def connect_node(self, endpoint: str) -> None:
-        """Open the way to the ROUTER of the node, and wait for its greeting.
+        """Connect to the node's ROUTER, and wait for its greeting.
 
-        ZeroMQ takes a message that overtakes its own READY for a broken handshake.
-
-        Raises OSError where nobody listens there, or greets in time.
+        The wait is necessary because ZeroMQ fails the handshake if a message arrives before it has
+        sent its own READY. Raises OSError if the node does not listen or does not greet in time.
         """
         sock = _connected(endpoint.removeprefix("ipc://"))
         if sock is None:
             raise ConnectionRefusedError(f"the node does not listen at {endpoint}")
-        edge = ToRouter(sock, self._node)
-        shown = tokens.token(self._secret, self.own_id)
+        channel = ToRouter(sock, self._node)
+        token = tokens.token(self._secret, self.own_id)
         sock.settimeout(HELLO_TIMEOUT_S)
-        sock.sendall(ready(tokens.routing_id(self._secret, self.own_id), shown))
-        while edge.greeting() is None:
-            if not edge.read(self.arrived):
-                raise ConnectionResetError(f"the node does not take us in at {endpoint}")
+        sock.sendall(ready(tokens.routing_id(self._secret, self.own_id), token))
+        while channel.greeting() is None:
+            if not channel.read(self.arrived):
+                raise ConnectionResetError(
+                    f"the node closed the connection at {endpoint} during the handshake"
+                )
         sock.setblocking(False)
         with self._lock:
-            self._by_fd[edge.descriptor] = edge
-            self._epoll.register(edge.descriptor, _IN)
-            self._by_peer[self._node] = edge
+            self._by_fd[channel.descriptor] = channel
+            self._epoll.register(channel.descriptor, _IN)
+            self._by_peer[self._node] = channel
 
     def knows(self, peer: bytes) -> bool:
-        """Return whether there is a way to this peer."""
+        """Return whether messages can be sent to this peer."""
         return peer in self._by_peer or peer in self._late or self._is_foreign(peer)
 
     def send(
@@ -443,39 +449,39 @@ class Edges:
         payloads: Sequence[bytes] = (),
         then: Callable[[int], object] = bool,
     ) -> bool:
-        """Send one message; False where there is no way to the peer (it died, or never was).
+        """Send a message. Return False if the peer is dead or was never connected.
 
         Args:
-            peer: a process of this node or another, or this node.
-            header: the first frame.
-            payloads: the frames behind it.
-            then: a function of C for the step in which the message begins to leave, called with 0:
-                the pop() of the list in which it was first, say, so that it is sent once whatever
-                happens. It is called also where nobody is there to take the message.
+            peer: a local or remote process, or this node.
+            on_sent: a C function, called with 0 in the same atomic step that starts the send.
+                Passing the pop() of the message's queue ensures that the message is sent exactly
+                once, despite interrupts. It is also called if the peer is unreachable.
         """
-        edge = self._by_peer.get(peer)
-        if edge is None:
+        channel = self._by_peer.get(peer)
+        if channel is None:
             return self._send_without_way(peer, header, payloads, then)
         if payloads:
             data = message_frames(header, payloads)
         elif len(header) < 256:
-            data = LAST_SHORT[len(header)] + header  # frame() spelled out, for most there are.
+            data = LAST_SHORT[len(header)] + header  # frame() is inlined for the common case.
         else:
             data = frame(0, header)
         lock, sending = self._lock, self._sending
         lock.acquire()
         try:
-            if sending or (self.kept and edge.descriptor in self.kept):
-                self._send_behind(edge, data, then)
+            if sending or (self.kept and channel.descriptor in self.kept):
+                self._send_behind(channel, data, then)
                 return True
-            taken: list[int] = []
-            steps = (sending.append, then, taken.extend)
+            written: list[int] = []
+            steps = (sending.append, then, written.extend)
             try:
-                run_all(map(called, steps, ((edge, data, taken), 0, map(edge.send, (data,)))))
-            except OSError:  # It takes nothing, for now or for good.
+                run_all(
+                    map(called, steps, ((channel, data, written), 0, map(channel.send, (data,))))
+                )
+            except OSError:  # The socket is full or closed.
                 self._go_on_sending()
             else:
-                if taken[0] == len(data):
+                if written[0] == len(data):
                     sending.clear()
                 else:
                     self._go_on_sending()
@@ -484,78 +490,83 @@ class Edges:
         return True
 
     def _send_without_way(
-        self, peer: bytes, header: bytes, payloads: Sequence[bytes], then: Callable[[int], object]
+        self,
+        peer: bytes,
+        header: bytes,
+        payloads: Sequence[bytes],
+        on_sent: Callable[[int], object],
     ) -> bool:
         if self._is_foreign(peer):
-            return self.forward(peer, [header, *payloads], then)
+            return self.forward(peer, [header, *payloads], on_sent)
         with self._lock:
             if peer in self._late:
                 data = message_frames(header, payloads) if payloads else frame(0, header)
-                at_once(partial(self._late[peer][1].append, data), partial(then, 0))
+                at_once(partial(self._late[peer][1].append, data), partial(on_sent, 0))
                 return True
             if peer not in self._by_peer:
-                then(0)
+                on_sent(0)
                 return False
-        return self.send(peer, header, payloads, then)  # Its way has been opened just now.
+        return self.send(peer, header, payloads, on_sent)  # The channel has just been opened.
 
-    def _send_behind(self, edge: Edge, data: bytes, then: Callable[[int], object]) -> None:
-        """Send while something has not left: it may be what a finalizer has interrupted."""
-        if edge.descriptor not in self.kept:
-            self._keep(edge)  # First: nobody pushes an edge that is not kept.
-        at_once(partial(edge.outflow.pieces.append, (data, [])), partial(then, 0))
-        self.kept[edge.descriptor] = self.kept.get(edge.descriptor, 0) + len(data)
+    def _send_behind(self, channel: Edge, data: bytes, on_sent: Callable[[int], object]) -> None:
+        """Queue a message after unsent bytes, e.g. if a finalizer interrupted a send."""
+        if channel.descriptor not in self.kept:
+            self._keep(channel)  # Do this first: only registered channels are flushed.
+        at_once(partial(channel.outflow.pieces.append, (data, [])), partial(on_sent, 0))
+        self.kept[channel.descriptor] = self.kept.get(channel.descriptor, 0) + len(data)
 
     def _go_on_sending(self) -> None:
-        """What was being sent goes on as the first that its edge has to send."""
-        for edge, data, taken in self._sending:
-            pieces = edge.outflow.pieces
-            if not pieces or pieces[0][1] is not taken:
-                pieces.appendleft((data, taken))
-            self._push(edge)
+        """Move the write in progress to the front of its channel's send buffer."""
+        for channel, data, written in self._sending:
+            pieces = channel.outflow.pieces
+            if not pieces or pieces[0][1] is not written:
+                pieces.appendleft((data, written))
+            self._push(channel)
         self._sending.clear()
 
-    def _push(self, edge: Edge) -> None:
-        """Send what the kernel takes, and note whether something is left."""
-        outflow = edge.outflow
+    def _push(self, channel: Edge) -> None:
+        """Write as much as the kernel accepts, and track whether bytes remain."""
+        send_buffer = channel.outflow
         try:
-            outflow.push()
+            send_buffer.push()
         except OSError as error:
             if is_for_now(error):
-                self._keep(edge)
+                self._keep(channel)
                 return
-            outflow.pieces.clear()  # Its end is read by whoever polls next.
-        if self.kept and edge.descriptor in self.kept:
-            self._epoll.modify(edge.descriptor, _IN)
-            del self.kept[edge.descriptor]
+            send_buffer.pieces.clear()  # The next poll will read the end of the stream.
+        if self.kept and channel.descriptor in self.kept:
+            self._epoll.modify(channel.descriptor, _IN)
+            del self.kept[channel.descriptor]
 
-    def _keep(self, edge: Edge) -> None:
-        """What is left leaves when the kernel has room."""
-        if edge.descriptor not in self.kept:
-            self._epoll.modify(edge.descriptor, _IN | _OUT)
+    def _keep(self, channel: Edge) -> None:
+        """Register a channel with unsent bytes for writability events."""
+        if channel.descriptor not in self.kept:
+            self._epoll.modify(channel.descriptor, _IN | _OUT)
             self._on_stuck()
-        self.kept[edge.descriptor] = edge.outflow.nbytes
+        self.kept[channel.descriptor] = channel.outflow.nbytes
 
-    # -- ends ------------------------------------------------------------------------------------
+    # -- closing ---------------------------------------------------------------------------------
 
-    def _lose(self, edge: Edge) -> None:
-        """The peer has closed: what it sent before has been read."""
+    def _lose(self, channel: Edge) -> None:
+        """Close and forget a channel whose input has been read."""
         with self._lock:
-            if self._by_fd.get(edge.descriptor) is not edge:
+            if self._by_fd.get(channel.descriptor) is not channel:
                 return
-            if edge.peer is not None and self._by_peer.get(edge.peer) is edge:
-                del self._by_peer[edge.peer]
-            self._unnamed.pop(edge.descriptor, None)
-            self.kept.pop(edge.descriptor, None)
-            edge.outflow.pieces.clear()
-            with contextlib.suppress(FileNotFoundError):  # Begun before, and cut off.
-                self._epoll.unregister(edge.descriptor)
-            del self._by_fd[edge.descriptor]
-            edge.close()
+            if channel.peer is not None and self._by_peer.get(channel.peer) is channel:
+                del self._by_peer[channel.peer]
+            self._unnamed.pop(channel.descriptor, None)
+            self.kept.pop(channel.descriptor, None)
+            channel.outflow.pieces.clear()
+            with contextlib.suppress(FileNotFoundError):  # An earlier attempt was interrupted.
+                self._epoll.unregister(channel.descriptor)
+            del self._by_fd[channel.descriptor]
+            channel.close()
 
     def drop(self, peer: bytes) -> None:
-        """The node says that a peer has died: nothing is sent to it any more.
+        """Stop sending to a peer that the node has reported dead.
 
-        Reading goes on to the stream's end: results it wrote before it died are valid.
+        Its stream is still read to the end, because the results that it wrote before dying are
+        valid.
         """
         with self._lock:
             self._by_peer.pop(peer, None)
@@ -564,28 +575,27 @@ class Edges:
             self._reassembly.forget(peer)
 
     def close(self) -> None:
-        """Close every edge and the inbox."""
         if self.closed:
             return
         self.closed = True
-        for edge in list(self._by_fd.values()):
-            edge.close()
+        for channel in list(self._by_fd.values()):
+            channel.close()
         self._by_fd.clear()
         self._by_peer.clear()
         self._server.close()
         self._epoll.close()
-        with contextlib.suppress(FileNotFoundError):  # The node removes what the dead have left.
+        with contextlib.suppress(FileNotFoundError):  # The node may have removed it already.
             os.unlink(path_of(self.endpoint))
 
 
 def _has_no_room(error: OSError) -> bool:
-    return is_shortage(error) or error.errno == errno.ENOSPC  # Of descriptors in epolls.
+    return is_shortage(error) or error.errno == errno.ENOSPC  # epoll's watch limit is reached.
 
 
 def _connected(path: str) -> socket.socket | None:
-    """Return a way to who listens there, None where nobody does.
+    """Connect to a unix socket. Return None unless a process of this user listens there.
 
-    Raises OSError where the kernel has no room for one.
+    Raises OSError if the kernel lacks resources.
     """
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
@@ -603,6 +613,6 @@ def _connected(path: str) -> socket.socket | None:
     return sock
 
 
-def _no_way(_peer: bytes, _frames: list[bytes], then: Callable[[int], object]) -> bool:
-    then(0)
+def _no_way(_peer: bytes, _frames: list[bytes], on_sent: Callable[[int], object]) -> bool:
+    on_sent(0)
     return False

@@ -1,22 +1,15 @@
-"""Where the processes of one host find each other: sockets in the node's directory.
-
-What    A ZeroMQ endpoint for each name, and beside it the path at which a process takes edges.
-Never   imports zmq.
-"""
+"""The socket paths in a node's directory, through which its processes find each other."""
 
 import os
 
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
 EDGE_SUFFIX = ".e"
-"""What stands behind a process's endpoint where it takes streams."""
+"""The suffix that turns a process's endpoint into the path of its direct channel listener."""
 
 
 def ipc_endpoint(directory: str, name: str) -> str:
-    """Return the endpoint ``name`` in a process's socket directory.
-
-    Raises OSError where the path is longer than unix sockets allow.
-    """
+    """Return the endpoint ``name`` in a directory. Raise OSError if the path is too long."""
     path = os.path.join(directory, name)
     if len(os.fsencode(path)) > IPC_PATH_BYTES_MAX:
         raise OSError(
@@ -27,5 +20,5 @@ def ipc_endpoint(directory: str, name: str) -> str:
 
 
 def path_of(endpoint: str) -> str:
-    """Return the path of the socket at which a process takes edges."""
+    """Return the path at which a process accepts direct channels."""
     return endpoint.removeprefix("ipc://") + EDGE_SUFFIX

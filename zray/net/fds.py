@@ -1,9 +1,8 @@
-"""How many descriptors a process has left, and which a forked one is not to keep.
+"""File descriptor reserves, and the cleanup of descriptors after a fork.
 
-What    The kernel gives the lowest free number, so a new descriptor's number says how full the
-        table is. A node stops starting workers, then taking processes in, while links, tables and
-        files still find what they need.
-Never   changes a limit.
+The kernel assigns the lowest free number, so the number of a new descriptor shows how full the
+table is. As it fills, a node first stops starting workers and then stops accepting processes, which
+leaves descriptors for peer links, tables and files.
 """
 
 from __future__ import annotations
@@ -13,22 +12,19 @@ import resource
 from collections.abc import Iterable
 
 FORK_RESERVE = 256
-"""Descriptors that starting a worker leaves."""
+"""The node starts no worker if fewer descriptors than this are free."""
 
 WORKER_DESCRIPTORS = 10
-"""What a worker takes at its node in all."""
+"""The descriptors that the node needs for each worker."""
 
 ACCEPT_RESERVE = 64
-"""Descriptors that taking a process in leaves."""
+"""The node accepts no process if fewer descriptors than this are free."""
 
 
 def is_scarce(descriptor: int, reserve: int) -> bool:
-    """Return whether a new descriptor is one of the last.
+    """Return whether a newly opened descriptor lies within the reserve.
 
-    Args:
-        descriptor: just opened.
-        reserve: how many are to be left of a table of 1024 or more; of a smaller one as large a
-            part of it.
+    The reserve applies to a limit of 1024 or more, and shrinks in proportion for a lower one.
     """
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if limit == resource.RLIM_INFINITY:
@@ -37,17 +33,17 @@ def is_scarce(descriptor: int, reserve: int) -> bool:
 
 
 def leave_to_parent(descriptors: Iterable[int]) -> None:
-    """In a forked child: let go of these files, by whichever numbers they are open.
+    """In a forked child, release these files under every descriptor that refers to them.
 
-    A mapping has a number of its own. All stay taken, and lead nowhere: what closes them later
-    must not close a file of the child's.
+    An mmap holds a duplicate descriptor. The descriptors are redirected to /dev/null instead of
+    being closed, so that a later close() cannot hit one of the child's own files.
     """
     files = {_file_of(descriptor) for descriptor in descriptors} - {None}
-    nowhere = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+    devnull = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
     for name in os.listdir("/dev/fd"):
         if _file_of(int(name)) in files:
-            os.dup2(nowhere, int(name), inheritable=False)
-    os.close(nowhere)
+            os.dup2(devnull, int(name), inheritable=False)
+    os.close(devnull)
 
 
 def _file_of(descriptor: int) -> tuple[int, int] | None:

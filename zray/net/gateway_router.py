@@ -1,10 +1,9 @@
-"""The port of a gateway: one ROUTER for whoever has a ZeroMQ library.
+"""The port of a gateway: a ROUTER socket for clients that use any ZeroMQ library.
 
-What    Receives whole messages, a batch at a time, with who has come and who has gone, and sends
-        answers without ever waiting for a client. A client that does not read is told apart before
-        much memory lies with libzmq, which counts messages and not bytes.
-Never   knows what a message means; keeps an answer that a client did not take.
-Spec    docs/reference/gateway.md, "Connections".
+The port receives messages in batches, reports connects and disconnects, and never blocks on a
+client. libzmq's high-water mark counts messages and not bytes, so the port tracks large replies
+itself and applies backpressure before a slow client ties up much memory. The caller keeps any reply
+that the port does not accept.
 """
 
 from __future__ import annotations
@@ -25,19 +24,18 @@ from .curve_router import GuardedPort, Socket
 from .tcp_connections import Connection
 
 FRAME_BYTES_MAX = 64 * 1024 * 1024
-"""Largest frame of a client (ZMQ_MAXMSGSIZE): a longer one ends its connection."""
+"""The size limit of a client's frame (ZMQ_MAXMSGSIZE). A larger one closes the connection."""
 
 _LARGE_BYTES_MIN = 64 * 1024
-"""A frame from this size on is sent without a copy, and libzmq says when it has gone."""
+"""Frames of at least this size are sent without a copy, and tracked until libzmq has sent them."""
 
 _LARGE_UNSENT_BYTES_MAX = 4 * 1024 * 1024
-"""Of large frames that lie with libzmq for one client; the next one waits outside."""
+"""The limit on the large frames that libzmq holds for one client."""
 
 _FRAMES_MAX = 6
-"""Of a message without buffers: routing id, empty frame, version, id, status, value."""
+"""The frames of a reply without buffers: routing id, delimiter, version, id, status and value."""
 
-# As in node_sockets.py: pyzmq's Python layer costs more than the message, and its enums more than
-# that.
+# Call pyzmq's C layer directly: its Python layer and its enums cost more than the message.
 _recv, _send, _get = _Backend.recv, _Backend.send, _Backend.get
 _EVENTS, _POLLIN, _RCVMORE = int(zmq.EVENTS), int(zmq.POLLIN), int(zmq.RCVMORE)
 _DONTWAIT = int(zmq.DONTWAIT)
@@ -48,17 +46,17 @@ Frames = Sequence[bytes | memoryview]
 
 
 class ClientPort:
-    """Where clients connect to.
+    """The socket that a gateway's clients connect to.
 
-    Poll ``descriptors`` for reading: when the first is, and as long as has_more() is true, call
-    receive(); when the second is, serve(). Call sweep() some times a second.
+    Poll ``descriptors`` for reading. Call receive() when the first is readable and while has_more()
+    is true, and serve() when the second is readable. Call tick() several times a second.
 
     Args:
-        keys: the members; None: whoever is on this machine.
+        keys: the cluster's keys, or None to admit every local program.
         address: "tcp://HOST:PORT" or "ipc://PATH".
 
-    Raises OptionError where the address is none; SecurityError where others than this machine could
-    reach a port without keys; OSError where it cannot be bound.
+    Raises OptionError if the address is malformed, SecurityError if other hosts could reach a port
+    without keys, and OSError if the address cannot be bound.
     """
 
     def __init__(self, keys: ClusterKeys | None, address: str) -> None:
@@ -81,32 +79,32 @@ class ClientPort:
             self._context.destroy(0)
             raise
         self._socket = self._port.socket
-        # An answer to who has gone, or does not read, is an error and not a loss without a word.
+        # A reply to a disconnected or slow client must fail instead of being dropped silently.
         self._socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
-        # Never ROUTER_HANDOVER: who comes with another's routing id would get its answers before
-        # anything tells whose key it has shown.
+        # ROUTER_HANDOVER must stay off: a client that uses another's routing id would receive its
+        # replies before the port has checked which key it presented.
         self.address = f"ipc://{host}" if host.startswith("/") else self._port.address(None)
         self.server_key = self._port.server_key.decode()
-        """What clients have to expect (ZMQ_CURVE_SERVERKEY), "" where there are no keys."""
+        """The key that clients must expect (ZMQ_CURVE_SERVERKEY); "" if there are no keys."""
         self.descriptors = self._port.descriptors
         self._connections: dict[bytes, Connection] = {}
         self._large: dict[bytes, deque[tuple[zmq.MessageTracker, int]]] = {}
-        """Frames that libzmq has not sent yet, each with its size, by routing id."""
+        """The tracker and size of each large frame that libzmq has not sent yet, by routing id."""
         self._is_read = False
-        """Whether all was received, and the descriptor will tell of more."""
+        """The socket is drained, so its descriptor will signal the next message."""
         self.joined: list[tuple[bytes, str]] = []
-        """Routing ids of connections whose first message receive() has returned, and whose key each
-        has shown; for the caller to take."""
+        """(routing id, member) of each connection whose first message receive() has returned. The
+        caller removes the entries."""
         self.left = self._port.ended
-        """Routing ids whose connection has ended, after their last message; for the caller."""
+        """The routing ids of closed connections, in order after their last messages. The caller
+        removes them."""
 
     # -- receiving ---------------------------------------------------------------------------------
 
     def has_more(self) -> bool:
-        """Return whether receive() would return something.
+        """Return whether receive() would return a message. Call it before every wait.
 
-        libzmq's descriptor tells of what has come since the last look at its socket, and to send is
-        such a look: ask before every wait.
+        libzmq's descriptor is edge-triggered, and a send can consume its event.
         """
         if self._is_read:
             return False
@@ -114,12 +112,12 @@ class ClientPort:
         return not self._is_read
 
     def receive(self, messages_max: int) -> list[list[bytes]]:
-        """Return the next messages, as many as are here; the first frame is the routing id."""
+        """Return the available messages. The first frame of each is the routing id."""
         socket, known = self._socket, self._connections
         received: list[list[bytes]] = []
         self._is_read = False
         while len(received) < messages_max:
-            # Mostly one comes at a time: then to ask costs half of what the exception does.
+            # Messages usually arrive singly, and this check costs half as much as the exception.
             if len(received) == 1 and not self.has_more():
                 break
             try:
@@ -127,7 +125,7 @@ class ClientPort:
             except zmq.Again:
                 self._is_read = True
                 break
-            # More follow a routing id. By frames: to ask the socket costs more than they do.
+            # A routing id is never the last frame. Frame.more is cheaper than RCVMORE.
             frame = _recv(socket, 0, False)
             frames.append(frame.bytes)
             while frame.more:
@@ -139,27 +137,28 @@ class ClientPort:
         return received
 
     def serve(self) -> None:
-        """Answer handshakes and see who came and went."""
+        """Handle handshakes, connects and disconnects."""
         self._port.serve()
 
     def _join(self, routing_id: bytes, frame: zmq.Frame) -> Connection:
-        connection, caller = self._port.identify(routing_id, frame)
+        connection, peer_info = self._port.identify(routing_id, frame)
         self._connections[routing_id] = connection
-        if caller is not None:
-            self.joined.append((routing_id, caller.member))
+        if peer_info is not None:
+            self.joined.append((routing_id, peer_info.member))
         return connection
 
     def forget(self, routing_id: bytes) -> None:
-        """A connection has ended, and the caller knows it."""
+        """Drop the state of a closed connection after the caller has handled it."""
         self._connections.pop(routing_id, None)
         self._large.pop(routing_id, None)
 
     # -- sending -----------------------------------------------------------------------------------
 
     def send(self, frames: Frames) -> bool:
-        """Send a message to the routing id in its first frame; False: the client must read first.
+        """Send a message to the routing id in its first frame.
 
-        True also where it has gone.
+        Return False if the client must read first. A message to a disconnected client counts as
+        sent.
         """
         is_large = (
             len(frames) > _FRAMES_MAX or len(frames[-1]) + len(frames[-2]) >= _LARGE_BYTES_MIN
@@ -176,7 +175,7 @@ class ClientPort:
             if error.errno != zmq.EHOSTUNREACH:
                 raise
             return True
-        # The others go where the first one went.
+        # Once the first frame is accepted, the others cannot fail.
         if is_large:
             self._send_large(frames)
             return True
@@ -186,14 +185,14 @@ class ClientPort:
         return True
 
     def _takes_large(self, routing_id: bytes | memoryview) -> bool:
-        """Whether what libzmq has for a client leaves room for more; it may always have one."""
+        """Return whether a client may be sent another large message. One is always allowed."""
         unsent = self._large.get(bytes(routing_id))
         while unsent and unsent[0][0].done:
             unsent.popleft()
         return not unsent or sum(size for _tracker, size in unsent) < _LARGE_UNSENT_BYTES_MAX
 
     def _send_large(self, frames: Frames) -> None:
-        """Send all but the first frame, the large ones without a copy."""
+        """Send the frames after the first, the large ones without a copy."""
         unsent = self._large.setdefault(bytes(frames[0]), deque())
         for at, frame in enumerate(frames[1:], 2):
             flags = _MORE if at < len(frames) else _DONTWAIT
@@ -204,48 +203,49 @@ class ClientPort:
                 assert tracker is not None
                 unsent.append((tracker, len(frame)))
 
-    # -- the rest ----------------------------------------------------------------------------------
+    # -- maintenance -----------------------------------------------------------------------------
 
     def cut(self, routing_id: bytes, reason: str) -> None:
-        """End a client's connection; ``left`` tells of it."""
+        """Close a client's connection, which then appears in ``left``."""
         connection = self._connections.get(routing_id)
         if connection is not None:
             self._port.cut(connection, reason)
 
     def sweep(self) -> None:
-        """Cut who has no right or no end; read changed keys. Some times a second."""
+        """Enforce the traffic limits and apply key changes. Call it several times a second."""
         self._port.sweep(drained=not self.has_more())
 
     @property
     def refused(self) -> Counter[str]:
-        """Connections and handshakes refused so far, by reason."""
+        """The number of rejected connections and handshakes, by reason."""
         return self._port.refused
 
     def close(self) -> None:
-        """Close the port; what was not sent is dropped."""
+        """Close the port, and drop unsent messages."""
         self._port.close()
         self._context.destroy(0)
 
 
 def is_open(address: str) -> bool:
-    """Return whether only this machine's programs reach an address, and need no key for it."""
+    """Return whether only local programs can reach an address, so that they need no key."""
     host, _port = _parts(address)
     return host.startswith("/") or is_loopback(host)
 
 
 def _shown(keys: ClusterKeys | None) -> Role:
-    """Return as what we show a key: as a gateway, and where there is none for that as a node."""
-    has_none = keys is not None and Role.GATEWAY not in keys.roles
-    return Role.NODE if has_none else Role.GATEWAY
+    """Return the role whose key the port presents: GATEWAY, or NODE if there is no such key."""
+    lacks_gateway_key = keys is not None and Role.GATEWAY not in keys.roles
+    return Role.NODE if lacks_gateway_key else Role.GATEWAY
 
 
 def _parts(address: str) -> tuple[str, int]:
-    """Return host and port of "tcp://HOST:PORT", or the path of "ipc://PATH" and 0."""
+    """Return (host, port) for "tcp://HOST:PORT", or (path, 0) for "ipc://PATH"."""
     if address.startswith("ipc://") and len(address) > len("ipc://"):
         return os.path.abspath(address.removeprefix("ipc://")), 0
     host, _colon, port = address.removeprefix("tcp://").rpartition(":")
     if not address.startswith("tcp://") or not host or not port.isdecimal() or int(port) > 65535:
         raise OptionError(
-            f"{address!r} is no address to bind: give tcp://HOST:PORT or ipc://PATH", option="bind"
+            f"{address!r} is not a valid address to bind: use tcp://HOST:PORT or ipc://PATH",
+            option="bind",
         )
     return "0.0.0.0" if host == "*" else host, int(port)

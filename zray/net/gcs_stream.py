@@ -1,15 +1,16 @@
-"""The way between the GCS process and who uses it on this machine: unix streams.
+"""The unix stream between the GCS process and the node that runs it.
 
-What    GcsEndpoint, where the GCS receives and answers; GcsPeer, the other end: the head's node,
-        which brings the frames of all other nodes too. Both ends are read and written by the thread
-        that uses them: a ZeroMQ socket would hand each message through an I/O thread on both sides,
-        four more wake-ups an answer (docs/explanation/cluster.md). Both have what a poll
-        loop needs: a descriptor that stays the same, and has_message() before each wait.
-Never   blocks; binds what others than this user of this machine can reach: the folder says who may,
-        and the kernel who it is.
+GcsEndpoint is the server side. GcsPeer is the node's side, which also carries the frames of all
+other nodes. The thread that uses an end also reads and writes it, because a ZeroMQ socket would
+pass each message through an I/O thread on both sides and add four wakeups per request. Neither end
+blocks. Each offers a poll loop a stable descriptor, and has_message() must be checked before each
+wait.
 
-On the wire a message is the number of its frames, the length of each, 32 bits little-endian, and
-the frames. The first one of a connection names who has connected.
+Only the same user on the same host can connect: the directory's mode restricts access, and the
+listener checks the peer's credentials.
+
+On the wire, a message consists of its frame count, the length of each frame (all 32-bit
+little-endian) and the frames. The first message on a connection names the client.
 """
 
 from __future__ import annotations
@@ -29,17 +30,17 @@ from .poller import READABLE, WRITABLE, new_poller
 from .unix_stream import Listener
 
 FRAME_BYTES_MAX = 80 << 20
-"""Of a message: a value of 64 MiB and what is around it."""
+"""The size limit of a message: a value of 64 MiB plus overhead."""
 
 _FRAMES_MAX = 4
 _UNSENT_BYTES_MAX = 64 << 20
-"""So much may wait for one slow connection; then send() says no."""
+"""The send buffer limit of a connection. Beyond it, send() returns False."""
 
 _UNSENT_LEN_MAX = 2048
 _SMALL_BYTES = 64 << 10
 _LARGE_BYTES = 1 << 20
 _READS_MAX = 32
-"""Of one connection before others are read."""
+"""The reads from one connection before the others get their turn."""
 
 _CONNECT_S = 0.02
 _DESCRIPTORS_LEFT = 16
@@ -49,22 +50,21 @@ _LENGTHS = tuple(struct.Struct(f"<{count}I") for count in range(_FRAMES_MAX + 1)
 
 
 def check_local(endpoint: str) -> None:
-    """Raise NodeStartError where an endpoint could be reached from elsewhere."""
+    """Raise NodeStartError if other hosts could reach an endpoint."""
     if not endpoint.startswith("ipc://"):
         raise NodeStartError(
-            f"{endpoint!r} is refused: the GCS does what any peer asks, so it binds nothing but "
-            "ipc:// in a folder of its user; other nodes reach it by the head's own port"
+            f"{endpoint!r} is refused: the GCS trusts every peer, so it binds only ipc://"
+            " in a private directory. Other nodes reach it through the head's port"
         )
 
 
 def packed(frames: Sequence[bytes]) -> bytes:
-    """Return a message as it is on the wire."""
     lengths = _LENGTHS[len(frames)].pack(*map(len, frames))
     return b"".join((_COUNT.pack(len(frames)), lengths, *frames))
 
 
 class Unpacker:
-    """Puts messages together from what arrives."""
+    """An incremental parser of the wire format."""
 
     def __init__(self) -> None:
         self._inbound = bytearray()
@@ -72,19 +72,17 @@ class Unpacker:
 
     @property
     def is_midway(self) -> bool:
-        """Whether a large message has come in part."""
+        """Whether a large message has partly arrived."""
         return self._wanted > _SMALL_BYTES
 
     @property
     def read_bytes(self) -> int:
-        """How much to read at a time."""
         return _LARGE_BYTES if self._wanted > _SMALL_BYTES else _SMALL_BYTES
 
     def feed(self, data: bytes) -> list[list[bytes]]:
-        """Take what has arrived; returns the messages that are whole.
+        """Consume received bytes, and return the complete messages.
 
-        Raises:
-            RemoteProtocolError: no message looks like this, or it is longer than it may be.
+        Raises RemoteProtocolError if a message is malformed or too large.
         """
         if self._inbound:
             self._inbound += data
@@ -97,7 +95,7 @@ class Unpacker:
         while end - at >= 4:
             (count,) = _COUNT.unpack_from(data, at)
             if not 0 < count <= _FRAMES_MAX:
-                raise RemoteProtocolError(f"a message of {count} frames on the way to the GCS")
+                raise RemoteProtocolError(f"a message of {count} frames on the GCS stream")
             begin = at + 4 + 4 * count
             if end < begin:
                 break
@@ -105,8 +103,8 @@ class Unpacker:
             stop = begin + sum(lengths)
             if stop - begin > FRAME_BYTES_MAX:
                 raise RemoteProtocolError(
-                    f"a message of {stop - begin} bytes on the way to the GCS, where"
-                    f" {FRAME_BYTES_MAX} are the most"
+                    f"a message of {stop - begin} bytes on the GCS stream exceeds the limit"
+                    f" of {FRAME_BYTES_MAX}"
                 )
             if end < stop:
                 self._wanted = stop - at
@@ -124,9 +122,9 @@ class Unpacker:
 
 
 class _Stream:
-    """A connection in a poller, and what waits to be sent by it.
+    """A polled connection and its send buffer.
 
-    Its methods raise OSError where the other end is gone; but receive(), which says so.
+    If the peer has disconnected, receive() reports it and the other methods raise OSError.
     """
 
     def __init__(self, sock: socket.socket, poller: select.epoll) -> None:
@@ -139,7 +137,7 @@ class _Stream:
         self.unsent_bytes = 0
         self.has_come = False
         self.was_taken = False
-        """Something of what had to wait: like what has come, a sign of life of the other end."""
+        """The peer has read buffered bytes. Like received bytes, this shows that it is alive."""
 
     @property
     def is_full(self) -> bool:
@@ -147,15 +145,14 @@ class _Stream:
 
     @property
     def has_room_for_few(self) -> bool:
-        """Whether short messages that overtake others are still taken."""
+        """Whether short priority messages are still accepted."""
         return len(self.unsent) < 2 * _UNSENT_LEN_MAX
 
     def send(self, data: bytes, *, first: bool = False) -> None:
-        """Send, or keep what the kernel does not take for flush().
+        """Send a message, and buffer the rest for flush() if the kernel does not accept it all.
 
         Args:
-            data: a whole message.
-            first: it overtakes what is kept, but for the message that is under way.
+            first: whether it overtakes all buffered messages except the one being written.
         """
         if first and len(self.unsent) > 1:
             self.unsent.insert(1, memoryview(data))
@@ -172,7 +169,7 @@ class _Stream:
             self.unsent_bytes += len(data) - sent
 
     def flush(self) -> None:
-        """Send what is kept, as far as the kernel takes it."""
+        """Write as many buffered bytes as the kernel accepts."""
         if not self.unsent:
             return
         while self.unsent:
@@ -189,12 +186,12 @@ class _Stream:
         self._poller.modify(self.socket.fileno(), READABLE)
 
     def close(self) -> None:
-        """Hang up; what is kept is dropped."""
+        """Close the connection, and drop the buffered messages."""
         self._poller.unregister(self.socket.fileno())
         self.socket.close()
 
     def receive(self) -> tuple[list[list[bytes]], bool]:
-        """Return the messages that have arrived, and whether the other end is still there."""
+        """Return the received messages, and whether the connection is still open."""
         messages: list[list[bytes]] = []
         try:
             for _ in range(_READS_MAX):
@@ -214,14 +211,13 @@ class _Stream:
 
 
 class GcsEndpoint:
-    """Where the GCS is reached. One thread uses it.
+    """The server side of the GCS stream. It is not thread-safe.
 
     Args:
-        endpoint: ipc://PATH, in a folder that nobody else can enter.
-        goes_first: says of a message's last frame whether it may overtake all others.
+        endpoint: ipc://PATH, in a directory that other users cannot enter.
+        is_priority: decides from a message's last frame whether it may overtake buffered messages.
 
-    Raises:
-        NodeStartError: it can't be bound, or could be reached from elsewhere.
+    Raises NodeStartError if the endpoint cannot be bound, or other hosts could reach it.
     """
 
     def __init__(
@@ -235,8 +231,8 @@ class GcsEndpoint:
             self._listener = Listener(self._path, descriptors_left=_DESCRIPTORS_LEFT)
         except OSError as error:
             raise NodeStartError(
-                f"the GCS can't bind {endpoint!r} ({error.strerror or error}); choose a shorter "
-                "directory that exists and is yours"
+                f"the GCS can't bind {endpoint!r} ({error.strerror or error}); choose a"
+                " shorter directory that exists and is yours"
             ) from error
         self._poller = new_poller()
         self._poller.register(self._listener.fileno(), READABLE)
@@ -247,19 +243,18 @@ class GcsEndpoint:
 
     @property
     def descriptors(self) -> tuple[int, ...]:
-        """What to poll for reading."""
         return (self._poller.fileno(),)
 
     def has_message(self) -> bool:
-        """Return whether receive() or broken() would return something now."""
+        """Return whether receive() or poll_disconnects() has something buffered."""
         return bool(self._received or self._broken)
 
     def receive(self) -> tuple[bytes, list[bytes]] | None:
-        """Return (connection, frames) of the next message that broken() has read, or None."""
+        """Return (client, frames) of the next message that poll_disconnects() read, or None."""
         return self._received.popleft() if self._received else None
 
     def broken(self) -> list[bytes]:
-        """Read what has arrived; returns connections that broke since the last call."""
+        """Read all connections, and return the clients that disconnected since the last call."""
         for descriptor, events in self._poller.poll(0):
             if descriptor == self._listener.fileno():
                 self._accept()
@@ -280,20 +275,20 @@ class GcsEndpoint:
             self._read(stream)
 
     def _read(self, stream: _Stream) -> None:
-        messages, is_there = stream.receive()
+        messages, is_open = stream.receive()
         for frames in messages:
             if stream.name:
                 self._received.append((stream.name, frames))
             elif len(frames) == 2 and frames[0] == _HELLO and frames[1]:
                 stream.name = frames[1]
-                before = self._named.get(stream.name)
+                previous = self._named.get(stream.name)
                 self._named[stream.name] = stream
-                if before is not None:
-                    self._close(before)  # It has connected anew, before we read its end.
+                if previous is not None:
+                    self._close(previous)  # The client reconnected before its EOF was read.
             else:
-                is_there = False
+                is_open = False
                 break
-        if not is_there:
+        if not is_open:
             self._end(stream)
 
     def _flush(self, stream: _Stream) -> None:
@@ -313,7 +308,7 @@ class GcsEndpoint:
             stream.close()
 
     def send(self, peer: bytes, *frames: bytes) -> bool:
-        """Send one message; False where the connection is gone or takes no more for now."""
+        """Send a message. Return False if the client has disconnected or its buffer is full."""
         stream = self._named.get(peer)
         first = bool(stream and stream.unsent and self._goes_first(frames[-1]))
         if stream is None or (stream.is_full and not (first and stream.has_room_for_few)):
@@ -326,12 +321,12 @@ class GcsEndpoint:
         return True
 
     def has_room(self, peer: bytes) -> bool:
-        """Whether a connection takes messages now, or is gone."""
+        """Return False only if the client is connected and its send buffer is full."""
         stream = self._named.get(peer)
         return stream is None or not stream.is_full
 
     def close(self, linger_ms: int = 0) -> None:
-        """Close; what is queued gets `linger_ms` to leave."""
+        """Close the endpoint, waiting up to `linger_ms` for buffered messages to be sent."""
         self._poller.unregister(self._listener.fileno())
         self._listener.close()
         with contextlib.suppress(FileNotFoundError):
@@ -349,25 +344,24 @@ class GcsEndpoint:
 
 
 class GcsPeer:
-    """One process's way to the GCS; connects by itself, again and again. One thread uses it.
+    """The client side of the GCS stream. It reconnects automatically and is not thread-safe.
 
     Args:
-        endpoint: as the GCS reports it.
-        identity: this process's id, 1 byte or more.
-        goes_first: see GcsEndpoint.
+        client_id: this process's id, at least one byte long.
+        is_priority: as for GcsEndpoint.
     """
 
     def __init__(
         self,
         endpoint: str,
-        identity: bytes,
+        client_id: bytes,
         *,
         goes_first: Callable[[bytes], bool] = lambda _frame: False,
     ) -> None:
         check_local(endpoint)
         self._goes_first = goes_first
         self._path = endpoint.removeprefix("ipc://")
-        self._hello = packed((_HELLO, identity))
+        self._hello = packed((_HELLO, client_id))
         self._poller = new_poller()
         self._stream: _Stream | None = None
         self._received: deque[list[bytes]] = deque()
@@ -376,28 +370,27 @@ class GcsPeer:
 
     @property
     def descriptor(self) -> int:
-        """What to poll for reading."""
         return self._poller.fileno()
 
     @property
     def is_midway(self) -> bool:
-        """Whether a large message has come in part."""
+        """Whether a large message has partly arrived."""
         return self._stream is not None and self._stream.unpacker.is_midway
 
     def signs_of_life(self) -> tuple[bool, bool]:
-        """Return whether the GCS has said, and has taken, anything since the last call.
+        """Return whether the GCS has sent any bytes, and has read any, since the last call.
 
-        A large message is under way for long before it is there.
+        This shows that the GCS is alive while a large message is still in transit.
         """
         stream = self._stream
         if stream is None:
             return False, False
-        signs = stream.has_come, stream.was_taken
+        activity = stream.has_come, stream.was_taken
         stream.has_come = stream.was_taken = False
-        return signs
+        return activity
 
     def has_message(self) -> bool:
-        """Return whether receive() would return something without a look at the descriptor."""
+        """Return whether a message is buffered, without reading the socket."""
         return bool(self._received)
 
     def _connect(self) -> None:
@@ -409,7 +402,7 @@ class GcsPeer:
         try:
             sock.connect(self._path)
         except OSError:
-            sock.close()  # It is not there, or about to be: whoever sends next tries again.
+            sock.close()  # The GCS is down or still starting. The next send tries again.
             return
         self._stream = _Stream(sock, self._poller)
         self._send(self._stream, self._hello)
@@ -428,7 +421,7 @@ class GcsPeer:
         return True
 
     def send(self, *frames: bytes) -> bool:
-        """Send one message; False where the GCS is not connected or takes no more for now."""
+        """Send a message. Return False if the GCS is not connected or the buffer is full."""
         if self._stream is None:
             self._connect()
         stream = self._stream
@@ -438,7 +431,6 @@ class GcsPeer:
         return self._send(stream, packed(frames), first=first)
 
     def receive(self) -> list[bytes] | None:
-        """Return the frames of the next message, or None."""
         if not self._received:
             self._read()
         return self._received.popleft() if self._received else None
@@ -452,13 +444,13 @@ class GcsPeer:
         except OSError:
             self._end()
             return
-        messages, is_there = stream.receive()
+        messages, is_open = stream.receive()
         self._received.extend(messages)
-        if not is_there:
+        if not is_open:
             self._end()
 
     def close(self, linger_ms: int = 0) -> None:
-        """Close; what is queued gets `linger_ms` to leave."""
+        """Close the stream, waiting up to `linger_ms` for buffered messages to be sent."""
         deadline = time.monotonic() + linger_ms / 1000
         while self._stream is not None and self._stream.unsent:
             left_s = deadline - time.monotonic()

@@ -1,8 +1,8 @@
-"""The file of a member's keys: read and written so that nobody else can.
+"""Private, atomic access to a member's key file.
 
-What    One folder of mode 0700 with one file of mode 0600, ``keys.json``. A change replaces the
-        file at once, under a lock of the folder: a reader sees the old one or the new one.
-Never   reads a file that others could read or write; follows what the umask says.
+A key directory has mode 0700 and holds ``keys.json`` with mode 0600, regardless of the umask. A
+writer locks the directory and replaces the file atomically. A file that other users can access is
+never read.
 """
 
 from __future__ import annotations
@@ -22,25 +22,21 @@ FILE = "keys.json"
 _FILE_BYTES_MAX = 16 * 1024 * 1024
 
 Identity = tuple[int, ...]
-"""Which version of the file it is: another one wherever it was replaced or written to."""
+"""A fingerprint of the file that changes whenever the file is replaced or written to."""
 
 
 def make_folder(path: str) -> None:
-    """Make the folder where it is missing.
-
-    Raises SecurityError where it is open to others, or somebody else's.
-    """
+    """Create the directory if needed. Raise SecurityError if it is not private to this user."""
     os.makedirs(path, mode=0o700, exist_ok=True)
     _check_private(path, os.stat(path), 0o700)
 
 
 def has_keys(directory: str) -> bool:
-    """Return whether anything has the name of the file."""
     return os.path.lexists(os.path.join(directory, FILE))
 
 
 def identity(directory: str) -> Identity:
-    """Return which version of the file is there, () where there is none."""
+    """Return the key file's fingerprint, or () if there is no file."""
     try:
         status = os.stat(os.path.join(directory, FILE))
     except OSError:
@@ -50,7 +46,7 @@ def identity(directory: str) -> Identity:
 
 @contextlib.contextmanager
 def locked(directory: str) -> Generator[None]:
-    """Keep out other processes that change the same folder."""
+    """Lock the directory against writers in other processes."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
@@ -60,69 +56,69 @@ def locked(directory: str) -> Generator[None]:
 
 
 def read(directory: str) -> tuple[Any, Identity]:
-    """Return what the file says, in plain types, and which version of it that is.
+    """Return the file's parsed JSON and its fingerprint.
 
-    Raises SecurityError where there is none, others can read it, or it is no JSON.
+    Raises SecurityError if the file is missing, is accessible to others, or is not JSON.
     """
     path = os.path.join(directory, FILE)
-    seen = identity(directory)
+    version = identity(directory)
     try:
         _check_private(directory, os.stat(directory), 0o700)
         with open(path, "rb") as file:
-            # Of the descriptor: the path could name another file between a check and a read.
+            # Check the descriptor, because the path could be replaced between check and read.
             _check_private(path, os.fstat(file.fileno()), 0o600)
             text = file.read(_FILE_BYTES_MAX)
     except OSError as error:
         raise SecurityError(
-            f"no cluster keys in {directory} ({error.strerror}): have them made on the head"
-            " (`zray-node keys issue`), name another folder with --keys, or make those of a new"
-            " cluster with `zray-node keygen`"
+            f"no cluster keys in {directory} ({error.strerror}): create them on the head"
+            " with `zray-node keys issue`, name another directory with --keys, or create"
+            " the keys of a new cluster with `zray-node keygen`"
         ) from None
     try:
-        return json.loads(text), seen
+        return json.loads(text), version
     except ValueError as error:
-        raise SecurityError(f"{path} is no file of cluster keys: {error!r}") from None
+        raise SecurityError(f"{path} is not a valid cluster key file: {error!r}") from None
 
 
 def write(directory: str, plain: Any, *, replaces: Identity | None = None) -> bool:
-    """Replace the file; returns False, and changes nothing, where it is another than ``replaces``.
+    """Replace the file, unless its fingerprint differs from ``replaces``; return whether it did.
 
-    Call it with the folder locked. Raises OSError where the disk does not take it.
+    The caller must hold the directory's lock. Raises OSError if the write fails.
     """
     path = os.path.join(directory, FILE)
-    beside = f"{path}.new"
-    with contextlib.suppress(FileNotFoundError):  # Of a writer that was killed: the lock is ours.
-        os.unlink(beside)
-    descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    temporary = f"{path}.new"
+    with contextlib.suppress(FileNotFoundError):  # A killed writer may have left it behind.
+        os.unlink(temporary)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         with open(descriptor, "w", encoding="ascii") as file:
             json.dump(plain, file, indent=1)
             file.flush()
             os.fsync(file.fileno())
-        # Who copies a new file here by hand knows of no lock.
+        # An operator who copies a new file here does not take the lock.
         if replaces is not None and identity(directory) != replaces:
-            os.unlink(beside)
+            os.unlink(temporary)
             return False
-        os.replace(beside, path)
+        os.replace(temporary, path)
     except OSError:
         with contextlib.suppress(OSError):
-            os.unlink(beside)
+            os.unlink(temporary)
         raise
     sync_folder(directory)
     return True
 
 
 def write_text(directory: str, name: str, text: str) -> str:
-    """Write a new file that nobody else can read, in a folder of its own; returns its path.
+    """Write a new private file in a private directory, and return its path.
 
-    Raises SecurityError where there is one of this name, or the folder is open to others.
+    Raises SecurityError if the file exists or the directory is accessible to others.
     """
     make_folder(directory)
     path = os.path.join(directory, name)
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except FileExistsError:
-        raise SecurityError(f"{path} is there already: choose another folder") from None
+        raise SecurityError(f"{path} already exists: choose another directory") from None
     with open(descriptor, "w", encoding="ascii") as file:
         file.write(text)
     return path
@@ -131,11 +127,12 @@ def write_text(directory: str, name: str, text: str) -> str:
 def _check_private(path: str, status: os.stat_result, mode: int) -> None:
     if status.st_uid not in (os.getuid(), 0):
         raise SecurityError(
-            f"{path} belongs to user {status.st_uid}: keys must be your own. Copy them to a folder"
-            " of yours, or chown it"
+            f"{path} belongs to user {status.st_uid}: keys must be your own. Copy them to a"
+            " directory of yours, or chown it"
         )
     if status.st_mode & 0o077:
         raise SecurityError(
-            f"{path} is open to others (mode {stat.S_IMODE(status.st_mode):04o}): whoever can read"
-            f" it can join the cluster. chmod {mode:04o} it, and rotate keys others may have read"
+            f"{path} is open to others (mode {stat.S_IMODE(status.st_mode):04o}), and"
+            f" anyone who can read it can join the cluster. chmod {mode:04o} it, and rotate"
+            " the keys that others may have read"
         )

@@ -1,10 +1,9 @@
-"""What listens at a TCP port of a node, so that the key it shows can change.
+"""The listening sockets of a TCP port, which allow its key to rotate without a disconnect.
 
-What    libzmq keeps the key of a listening socket for its life, and ends all its connections with
-        it. So a port with a new key is one more listening socket at the same address, and the
-        kernel is told to give it whoever comes from now on; the older ones keep their connections.
-Never   lets another process listen at a port that was bound here first.
-Spec    socket(7): SO_REUSEPORT, SO_ATTACH_REUSEPORT_CBPF; zmq_setsockopt: ZMQ_USE_FD.
+libzmq fixes the key of a listening socket when it binds, and closing the socket closes all its
+connections. A new key therefore gets an additional listening socket at the same address
+(SO_REUSEPORT), and a BPF program (SO_ATTACH_REUSEPORT_CBPF) directs new connections to it. The
+older sockets keep their connections. libzmq receives each socket through ZMQ_USE_FD.
 """
 
 from __future__ import annotations
@@ -25,13 +24,9 @@ _BPF_INSTRUCTION = struct.Struct("=HBBI")
 
 
 class Listeners:
-    """The listening sockets of one port.
+    """The listening sockets of one port. Port 0 selects a free one.
 
-    Args:
-        host: IP address to bind, or "localhost".
-        port: 0: one that is free.
-
-    Raises OSError where the address is not of this machine, or taken.
+    Raises OSError if the address is not local or is in use.
     """
 
     def __init__(self, host: str, port: int) -> None:
@@ -50,25 +45,25 @@ class Listeners:
         self._endpoint = endpoint(str(self._address[0]), self.port)
 
     def _bind(self, *, reuse: bool = False) -> sockets.socket:
-        made = sockets.socket(self._family, sockets.SOCK_STREAM)
+        listener = sockets.socket(self._family, sockets.SOCK_STREAM)
         try:
-            made.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEADDR, 1)
+            listener.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEADDR, 1)
             if reuse:
-                made.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEPORT, 1)
+                listener.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEPORT, 1)
             if self.is_ipv6:
-                made.setsockopt(sockets.IPPROTO_IPV6, sockets.IPV6_V6ONLY, 0)
-            made.bind(self._address)
-            made.listen(_BACKLOG)
+                listener.setsockopt(sockets.IPPROTO_IPV6, sockets.IPV6_V6ONLY, 0)
+            listener.bind(self._address)
+            listener.listen(_BACKLOG)
             if reuse:
-                self._choose(made)
-            made.setblocking(False)
+                self._choose(listener)
+            listener.setblocking(False)
         except BaseException:
-            made.close()
+            listener.close()
             raise
-        return made
+        return listener
 
     def hand_over(self, socket: zmq.Socket[bytes]) -> None:
-        """Let a socket of libzmq accept who comes to this port."""
+        """Let a libzmq socket accept this port's connections."""
         self._hand_over(socket, self._first.dup())
 
     def _hand_over(self, socket: zmq.Socket[bytes], listening: sockets.socket) -> None:
@@ -82,20 +77,20 @@ class Listeners:
             socket.setsockopt(zmq.USE_FD, -1)
 
     def renew(self, socket: zmq.Socket[bytes]) -> bool:
-        """Let connections from now on have the socket's options as they are now.
+        """Apply the socket's current options to new connections.
 
-        Returns False where this system can't: then they come with the next start.
+        Return False if the system cannot do that; the options then apply after a restart.
         """
         if sys.platform != "linux":
             return False
-        # Not from the beginning: until then nobody else of this user can bind the port as well.
+        # Setting this only now keeps the user's other processes from binding the port before.
         self._first.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEPORT, 1)
         self._hand_over(socket, self._bind(reuse=True))
         self._count += 1
         return True
 
     def _choose(self, listening: sockets.socket) -> None:
-        """Tell the kernel to give all that come to the newest listener."""
+        """Make the kernel direct all new connections to the newest listener."""
         instruction = ctypes.create_string_buffer(
             _BPF_INSTRUCTION.pack(_BPF_RETURN_CONSTANT, 0, 0, self._count)
         )
@@ -103,16 +98,12 @@ class Listeners:
         listening.setsockopt(sockets.SOL_SOCKET, _ATTACH_REUSEPORT_CBPF, program)
 
     def close(self) -> None:
-        """Let go of the port; libzmq closes what it was given."""
+        """Release the port. libzmq closes the descriptors that it was given."""
         self._first.close()
 
 
 class PathListener:
-    """A unix socket in place of a port: for programs of this machine alone.
-
-    Args:
-        path: of the socket; one that was left there is replaced.
-    """
+    """A unix socket that replaces a TCP port for local programs. A stale file is overwritten."""
 
     port = 0
     is_ipv6 = False
@@ -121,12 +112,12 @@ class PathListener:
         self._path = path
 
     def hand_over(self, socket: zmq.Socket[bytes]) -> None:
-        """Let a socket of libzmq accept who comes here; it removes the file when it closes."""
+        """Bind a libzmq socket to the path. libzmq removes the file when the socket closes."""
         socket.bind(f"ipc://{self._path}")
 
     def renew(self, _socket: zmq.Socket[bytes]) -> bool:
-        """Return False: there is no key to change."""
+        """Return False, because a unix socket has no key to rotate."""
         return False
 
     def close(self) -> None:
-        """Nothing of it is ours."""
+        """Do nothing, because libzmq owns the socket."""

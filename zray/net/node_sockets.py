@@ -1,10 +1,9 @@
-"""The mailbox of a node: its ZeroMQ sockets to and from its processes.
+"""The ZeroMQ sockets between a node and its processes.
 
-What    Inbox, the one bound ROUTER of a node, which only receives; Peers, a send-only DEALER
-        for each of its processes (the pattern of RFC 36/ZRE). One socket to poll, whoever
-        writes; and the edge-triggered descriptor can't be swallowed by a send on the same socket.
-Never   blocks in send: what a receiver has no room for stays in the process that sent it, where
-        credits above bound it.
+The node receives from all processes on one ROUTER, and sends to each through its own DEALER, as in
+RFC 36 (ZRE). It thus polls a single socket, and no send can consume the event of that socket's
+edge-triggered descriptor. Sending never blocks: the DEALERs queue without limit, and credit-based
+flow control in the layer above bounds the queues.
 """
 
 import contextlib
@@ -22,7 +21,7 @@ from zray.protocol.limits import INBOX_MESSAGES_MAX, MAILBOX_MESSAGE_BYTES_MAX
 from .endpoints import ipc_endpoint as ipc_endpoint
 from .zmtp import Message as Message
 
-# The methods of pyzmq's C layer: its Python layer costs 0.15 us a call and 3 us for each Again.
+# Call pyzmq's C layer directly: its Python layer adds 0.15 us per call and 3 us per Again.
 _send = _Backend.send
 _recv = _Backend.recv
 _SNDMORE = 2
@@ -33,7 +32,7 @@ Context: TypeAlias = "zmq.Context[zmq.Socket[bytes]]"
 
 
 def new_context() -> Context:
-    """Return zray's own context: its own I/O thread, no collision with the user's ZAP handler."""
+    """Return a private context, so that zray shares no I/O thread or ZAP handler with user code."""
     context = zmq.Context()
     context.set(zmq.MAX_SOCKETS, 16384)
     context.set(zmq.BLOCKY, 0)
@@ -41,7 +40,7 @@ def new_context() -> Context:
 
 
 class Inbox:
-    """The ROUTER that a node receives from. One thread at a time."""
+    """The ROUTER on which a node receives from its processes. One thread at a time."""
 
     def __init__(self, context: Context, endpoint: str) -> None:
         self.endpoint = endpoint
@@ -55,10 +54,10 @@ class Inbox:
         self.descriptor = int(self.socket.get(zmq.FD))
 
     def receive(self, blocking: bool = False) -> Message | None:
-        """Return (sender, header, payloads) of the next message, or None where there is none.
+        """Return the next message as (sender, header, payloads), or None if there is none.
 
-        Blocking waits as long as the socket's RCVTIMEO says.
-        The sender is its socket's routing id, which is believed for the token in it.
+        The sender is a routing id, which contains the process's token. A blocking call waits for
+        the socket's RCVTIMEO.
         """
         socket = self.socket
         try:
@@ -66,8 +65,8 @@ class Inbox:
         except Again:
             return None
         payloads: list[bytes] = []
-        # A Frame knows for 0.4 us whether more follow (RCVMORE: 1.3 us); counting by the header
-        # instead would let a lying peer shift the framing of every message behind its own.
+        # Frame.more takes 0.4 us, and RCVMORE 1.3 us. Trusting the header's payload count instead
+        # would let a malicious peer shift the framing of all later messages.
         frame = _recv(socket, 0, False)
         header: bytes = frame.bytes
         while frame.more:
@@ -76,16 +75,15 @@ class Inbox:
         return sender, header, payloads
 
     def close(self) -> None:
-        """Close the socket and remove its path."""
         self.socket.close(0)
-        with contextlib.suppress(FileNotFoundError):  # The node removes what the dead have left.
+        with contextlib.suppress(FileNotFoundError):  # The node may have removed it already.
             os.unlink(self.endpoint.removeprefix("ipc://"))
 
 
 def admit_same_user(socket: "zmq.Socket[bytes]") -> None:
-    """Let a socket that is to be bound to ipc take this user and root alone, by the kernel's word.
+    """Restrict an unbound ipc socket to this user and root, by the peer's credentials.
 
-    The folder it is in keeps others out already; this is for one whose mode was changed.
+    The directory's mode already keeps others out; this still protects if the mode was changed.
     """
     if hasattr(_socket, "SO_PEERCRED"):
         for uid in {os.getuid(), 0}:
@@ -93,11 +91,10 @@ def admit_same_user(socket: "zmq.Socket[bytes]") -> None:
 
 
 class Peers:
-    """Send-only DEALERs by the peer's process id. Any thread may send.
+    """Send-only DEALERs, by the peer's process id. Any thread may send.
 
     Args:
-        context: of the process.
-        routing_id: what receivers see of the sender, zray/net/tokens.py; may be set until the
+        routing_id: the sender's id as receivers see it (tokens.py). It may be changed until the
             first connect().
     """
 
@@ -108,10 +105,7 @@ class Peers:
         self._lock = threading.Lock()
 
     def connect(self, peer: bytes, endpoint: str) -> None:
-        """Open the way to ``peer``; a second call for the same peer does nothing.
-
-        Raises OSError where there is no descriptor for one.
-        """
+        """Connect to a peer, unless already connected. Raise OSError if no descriptor is free."""
         with self._lock:
             if peer in self._sockets:
                 return
@@ -122,18 +116,17 @@ class Peers:
             socket.set_hwm(0)
             socket.setsockopt(zmq.LINGER, 0)
             socket.setsockopt(zmq.ROUTING_ID, self.routing_id)
-            # Who does not read at the moment, or is stopped, takes the connection later.
+            # A busy or stopped process may complete the handshake much later.
             socket.setsockopt(zmq.HANDSHAKE_IVL, 0)
             socket.setsockopt(zmq.RECONNECT_STOP, zmq.RECONNECT_STOP_CONN_REFUSED)
             socket.connect(endpoint)
             self._sockets[peer] = socket
 
     def knows(self, peer: bytes) -> bool:
-        """Return whether connect() was called for this peer."""
         return peer in self._sockets
 
     def send(self, peer: bytes, header: bytes, payloads: Sequence[bytes] = ()) -> bool:
-        """Send one message; False where the peer is not connected (it died, or never was)."""
+        """Send a message. Return False if the peer is dead or was never connected."""
         with self._lock:
             socket = self._sockets.get(peer)
             if socket is None:
@@ -148,14 +141,13 @@ class Peers:
         return True
 
     def drop(self, peer: bytes) -> None:
-        """Close the way to a peer that is gone."""
         with self._lock:
             socket = self._sockets.pop(peer, None)
             if socket is not None:
                 socket.close(0)
 
     def close(self, linger_ms: int = 0) -> None:
-        """Close all; what is queued gets ``linger_ms`` to leave."""
+        """Close all sockets, allowing ``linger_ms`` for queued messages to be sent."""
         with self._lock:
             for socket in self._sockets.values():
                 socket.close(linger_ms)

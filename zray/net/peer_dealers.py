@@ -1,10 +1,12 @@
-"""The ways to other nodes: one send-only DEALER a peer.
+"""The sending side of the peer links: one send-only DEALER for each other node.
 
-What    Links, which hold back what a peer is not ready for, within bounds, and tell at once when a
-        peer's TCP connection ends. What was sent before such news may be lost, what is sent after
-        it goes over a new stream: in order, without gaps, from its first message on.
-Never   blocks in send; keeps more than its bounds for a peer that does not read; receives.
-Spec    RFC 26 (CURVE), RFC 36 (ZRE).
+Sending never blocks. Messages for a peer that is not connected or does not read are buffered up to
+a limit. The end of a TCP connection is reported at once as DISCONNECTED. Messages sent before that
+event may be lost. Messages sent after it start a new stream, which delivers them in order and
+without gaps.
+
+The links use libzmq's CURVE (RFC 26). Reading and encrypting the streams in the node itself would
+save only a tenth of a remote call's latency, and would require a private CURVE implementation.
 """
 
 from __future__ import annotations
@@ -35,64 +37,63 @@ from zray.net.tcp_connections import close_monitored, open_monitor, read_event
 from zray.protocol.limits import HELLO_TIMEOUT_S
 
 LINK_MESSAGE_BYTES_MAX = 64 * 1024 * 1024
-"""Largest message on a link, all frames together."""
+"""The size limit of a message, over all its frames."""
 
 LINK_BACKLOG_BYTES_MAX = 128 * 1024 * 1024
-"""Bytes kept for a peer that is not connected yet or does not read, large frames in libzmq too."""
+"""The limit on the bytes buffered for one peer, including large frames that libzmq holds."""
 
 LINK_BACKLOG_MESSAGES_MAX = 100_000
-"""Messages kept for such a peer."""
+"""The limit on the messages buffered for one peer."""
 
 _TOKEN_BYTES = 8
 _RECONNECT_MS = 100
 _RECONNECT_MS_MAX = 2000
 _UNACKNOWLEDGED_MS = 15_000
-"""TCP gives up on bytes that a peer has not acknowledged for this long."""
+"""TCP drops a connection whose data stays unacknowledged for this long."""
 _SHORT_LIFE_S = 1.0
 _SHORT_LIVES_MAX = 3
-"""So many connections in a row that end at once, and nothing more is tried: to dial again at the
-same rate would keep both sides busy with nothing else."""
+"""A link gives up after this many short-lived connections in a row, because reconnecting at that
+rate would keep both sides busy."""
 _ANSWER_BYTES_MAX = 4096
-"""A peer's inbox never sends; its part of the handshake is smaller than this."""
+"""A peer's ROUTER sends only its part of the handshake, which is smaller than this."""
 
 _FLUSH_EVERY = 64
-"""Messages kept between two attempts to send them on."""
+"""The number of messages buffered between two attempts to flush the backlog."""
 
 _SUCCEEDED = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 _DISCONNECTED = int(zmq.EVENT_DISCONNECTED)
 _DENIED = {
     int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): "it does not know our key",
-    int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "it and we do not both use keys",
+    int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "only one of the two sides uses keys",
 }
 
-# The methods of pyzmq's C layer, see node_sockets.py.
+# Call pyzmq's C layer directly, as node_sockets.py does.
 _send = _Backend.send
 _DONTWAIT = 1
 _MORE = 3
-"""SNDMORE | DONTWAIT: without the latter, a link that breaks off in mid-message blocks for ever."""
+"""SNDMORE | DONTWAIT. Without DONTWAIT, a disconnect in mid-message would block forever."""
 _POLLOUT = 2
 
 
 class LinkState(enum.Enum):
-    """What an event tells of a link."""
+    """The kind of a LinkEvent."""
 
     CONNECTED = "connected"
-    """The peer has shown its key; a stream begins with the first message accepted since the last
-    DISCONNECTED."""
+    """The peer is authenticated. The stream starts with the first message that was accepted after
+    the last DISCONNECTED."""
     DISCONNECTED = "disconnected"
-    """The stream has ended, and what it had not delivered is lost. A new one is being dialled."""
+    """The stream has ended, and its undelivered messages are lost. The link is reconnecting."""
     REFUSED = "refused"
-    """The handshake failed with every key given. See LinkEvent.reason."""
+    """The handshake failed with every candidate key."""
 
 
 class LinkEvent(NamedTuple):
-    """What has become of a link.
+    """A change in the state of a link.
 
     Args:
-        peer: as given to connect().
-        state: see LinkState.
-        reason: of a refusal. Where the peer has denied us nothing more is tried before another
-            connect(), and Links.knows() is False; otherwise dialling goes on every two seconds.
+        reason: the cause of a REFUSED event. If the peer has rejected this node, the link stops
+            until the next connect(), and PeerDealers.knows() is False. Otherwise it retries every
+            two seconds.
     """
 
     peer: bytes
@@ -101,7 +102,7 @@ class LinkEvent(NamedTuple):
 
 
 class _Link:
-    """One peer: its socket and what waits for it."""
+    """The socket and the backlog of one peer."""
 
     __slots__ = (
         *("backlog", "backlog_bytes", "denied", "endpoint", "is_up", "key_number", "keys_tried"),
@@ -125,14 +126,13 @@ class _Link:
         self.forget_queued()
 
     def forget_queued(self) -> None:
-        """Drop what waits: its stream has ended."""
         self.backlog: deque[tuple[bytes, tuple[Payload, ...], int]] = deque()
         self.backlog_bytes = 0
         self.large: deque[tuple[zmq.MessageTracker, int]] = deque()
         self.large_bytes = 0
 
     def queued_bytes(self) -> int:
-        """Return the bytes that wait here, and those of large frames that libzmq still holds."""
+        """Return the size of the backlog plus the large frames that libzmq still holds."""
         large = self.large
         while large and large[0][0].done:
             self.large_bytes -= large.popleft()[1]
@@ -140,23 +140,22 @@ class _Link:
 
 
 class Links:
-    """Send-only DEALERs by the peer's id.
+    """Send-only DEALERs, by peer id.
 
-    Poll ``descriptor`` for reading and call events() when it is.
+    Poll ``descriptor`` for reading, and call events() when it is readable.
 
     Args:
-        context: any.
-        own: what peers know us by, up to 64 bytes; their inbox shows it as Sender.peer.
-        keys: of this cluster; None: plain TCP, which only an inbox on loopback accepts.
-        role: whose key to show.
-        backlog_bytes_max: bytes kept for one peer.
-        ipv6_names: reach hosts that are given by name over IPv6; those in brackets always are.
+        own_name: this node's name, up to 64 bytes. Receivers see it as Sender.peer.
+        keys: the cluster's keys. None selects plain TCP, which only a port on loopback accepts.
+        role: the role whose key is presented.
+        backlog_bytes_max: the buffer limit for each peer.
+        ipv6_names: whether to resolve host names to IPv6 addresses.
     """
 
     def __init__(
         self,
         context: zmq.Context[zmq.Socket[bytes]],
-        own: bytes,
+        own_name: bytes,
         keys: ClusterKeys | None,
         role: Role = Role.NODE,
         *,
@@ -165,7 +164,7 @@ class Links:
     ) -> None:
         self._ipv6_names = ipv6_names
         self._context = context
-        self._own = own
+        self._own = own_name
         self._keys = keys
         self._role = role
         self._backlog_bytes_max = backlog_bytes_max
@@ -173,48 +172,44 @@ class Links:
         self._by_descriptor: dict[int, _Link] = {}
         self._revision = 0 if keys is None else keys.revision
         self._told: list[LinkEvent] = []
-        """What sweep() has found."""
+        """Events from tick() that events() has not returned yet."""
         self._poller = new_poller()
         self.descriptor = self._poller.fileno()
 
     def connect(self, peer: bytes, endpoint: str, server_keys: Sequence[bytes] = ()) -> None:
-        """Open the way to a peer; where it is open to the same endpoint already, do nothing.
+        """Connect to a peer, unless a link with the same endpoint and keys is open.
 
         Args:
-            peer: what the caller calls it.
-            endpoint: "tcp://HOST:PORT", LinkInbox.address.
-                server_keys: public keys (Z85) that it is known by: any key of the same members is
-                taken, tried in turn; without any, those of all nodes.
+            endpoint: the peer's PeerRouter.address.
+            server_keys: public keys (Z85) that the peer is known by. All valid keys of the same
+                members are tried in turn; by default, the keys of all nodes.
 
-        Raises SecurityError where there is no key to show, or none to expect.
+        Raises SecurityError if there is no key to present or to expect.
         """
-        given = tuple(server_keys)
+        known_keys = tuple(server_keys)
         link = self._links.get(peer)
         if link is not None and link.socket is not None:
-            if link.endpoint == endpoint and link.known_by == given:
+            if link.endpoint == endpoint and link.known_by == known_keys:
                 return
             self.drop(peer)
-        link = _Link(peer, endpoint, given)
+        link = _Link(peer, endpoint, known_keys)
         self._look_up_keys(link)
         self._dial(link)
         self._links[peer] = link
 
     def _look_up_keys(self, link: _Link) -> None:
-        """Expect the keys that the peer may show by now."""
         if self._keys is None:
             return
         self._keys.reload()
-        found = tuple(self._keys.server_keys(link.known_by))
-        if not found:
-            whose = ", ".join(map(self._keys.member_of, link.known_by)) or "any node"
-            raise SecurityError(
-                f"no key of {whose} counts any more, as {self._keys.directory} has it"
-            )
-        link.server_keys = found
+        candidates = tuple(self._keys.server_keys(link.known_by))
+        if not candidates:
+            owner = ", ".join(map(self._keys.member_of, link.known_by)) or "any node"
+            raise SecurityError(f"there is no valid key of {owner} in {self._keys.directory}")
+        link.server_keys = candidates
         link.key_number = 0
 
     def sweep(self) -> None:
-        """Hang up on who showed a key that was revoked since. Some times a second."""
+        """Disconnect the peers whose key was revoked. Call it several times a second."""
         keys = self._keys
         if keys is None or keys.revision == self._revision:
             return
@@ -224,36 +219,35 @@ class Links:
                 if link.is_up:
                     self._told.append(LinkEvent(link.peer, LinkState.DISCONNECTED))
                 self._hang_up(link)
-                whose = keys.member_of(link.server_keys[link.key_number])
-                reason = f"the key of {whose} was revoked"
+                owner = keys.member_of(link.server_keys[link.key_number])
+                reason = f"the key of {owner} was revoked"
                 self._told.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
 
     def knows(self, peer: bytes) -> bool:
-        """Return whether there is a way to this peer, connected or not."""
+        """Return whether the link to this peer is connected or connecting."""
         link = self._links.get(peer)
         return link is not None and link.socket is not None
 
     def is_connected(self, peer: bytes) -> bool:
-        """Return whether the peer has shown its key and no end of the connection is known."""
+        """Return whether the peer is authenticated and no disconnect has been seen."""
         link = self._links.get(peer)
         return link is not None and link.is_up
 
     def queued(self, peer: bytes) -> tuple[int, int]:
-        """Return (messages, bytes) that wait for a peer, beside libzmq's own small ones."""
+        """Return the (messages, bytes) queued for a peer, excluding small messages in libzmq."""
         link = self._links.get(peer)
         return (0, 0) if link is None else (len(link.backlog), link.queued_bytes())
 
     # -- sending -----------------------------------------------------------------------------------
 
     def send(self, peer: bytes, header: bytes, payloads: Sequence[Payload] = ()) -> bool:
-        """Send one message, or keep it until the peer is ready.
+        """Send a message, or buffer it until the peer is ready.
 
-        Payloads of 64 KiB and more are not copied: they must not change any more.
+        An accepted message either arrives or is followed by a DISCONNECTED event. Payloads of 64
+        KiB or more are not copied, so the caller must not modify them.
 
-        Returns False where it was not accepted: no such peer, it has refused us, or as much waits
-        for it as may. An accepted message arrives, or DISCONNECTED is told.
-
-        Raises LocalProtocolError where it is larger than a link carries.
+        Returns False if the peer is unknown, has rejected this node, or has a full backlog. Raises
+        LocalProtocolError if the message is too large.
         """
         link = self._links.get(peer)
         if link is None or link.socket is None:
@@ -266,7 +260,7 @@ class Links:
             if link.queued_bytes() + size > self._backlog_bytes_max:
                 return False
         if link.is_up:
-            # Whoever sends much without looking at events() keeps libzmq busy all the same.
+            # Keep libzmq busy even if the caller sends a lot without calling events().
             if len(link.backlog) % _FLUSH_EVERY == _FLUSH_EVERY - 1:
                 self._flush(link)
             if not link.backlog and self._write(link, header, payloads):
@@ -281,24 +275,24 @@ class Links:
         return True
 
     def _write(self, link: _Link, header: bytes, payloads: Sequence[Payload]) -> bool:
-        """Hand a message to libzmq; False where its queue is full or there is no connection."""
+        """Pass a message to libzmq. Return False if its queue is full or it has no connection."""
         socket = link.socket
         assert socket is not None
-        more = len(payloads)
+        remaining = len(payloads)
         try:
-            _send(socket, header, _MORE if more else _DONTWAIT)
+            _send(socket, header, _MORE if remaining else _DONTWAIT)
         except zmq.Again:
-            # libzmq looks for news of the reader once a millisecond, unless it is asked.
+            # libzmq checks the reader's progress only once a millisecond, unless it is queried.
             if not int(socket.get(zmq.EVENTS)) & _POLLOUT:
                 return False
             try:
-                _send(socket, header, _MORE if more else _DONTWAIT)
+                _send(socket, header, _MORE if remaining else _DONTWAIT)
             except zmq.Again:
                 return False
         try:
             for payload in payloads:
-                more -= 1
-                flags = _MORE if more else _DONTWAIT
+                remaining -= 1
+                flags = _MORE if remaining else _DONTWAIT
                 size = len(payload)
                 if size < ZERO_COPY_BYTES_MIN:
                     _send(socket, payload, flags)
@@ -308,8 +302,8 @@ class Links:
                 link.large.append((tracker, size))
                 link.large_bytes += size
         except zmq.Again:
-            # Between two frames only the end of the connection says this; libzmq has taken the
-            # first frames back, and DISCONNECTED is about to tell.
+            # Between frames, this can only mean a disconnect. libzmq has discarded the earlier
+            # frames, and a DISCONNECTED event will follow.
             return True
         return True
 
@@ -325,16 +319,16 @@ class Links:
     # -- events ------------------------------------------------------------------------------------
 
     def events(self) -> list[LinkEvent]:
-        """Return what has become of links since the last call, and send on what has waited."""
-        told, self._told = self._told, []
+        """Return the events since the last call, and flush the backlogs."""
+        events_out, self._told = self._told, []
         ready = {self._by_descriptor[descriptor] for descriptor, _ in self._poller.poll(0)}
         for link in ready:
-            self._attend(link, told)
-        return told
+            self._attend(link, events_out)
+        return events_out
 
-    def _attend(self, link: _Link, told: list[LinkEvent]) -> None:
+    def _attend(self, link: _Link, events_out: list[LinkEvent]) -> None:
         socket, monitor = link.socket, link.monitor
-        # A socket that was replaced takes its further events with it.
+        # The remaining events of a replaced socket are obsolete.
         while link.socket is socket and monitor is not None:
             event = read_event(monitor)
             if event is None:
@@ -344,71 +338,71 @@ class Links:
                 link.is_up = True
                 link.up_since = time.monotonic()
                 link.keys_tried = 0
-                told.append(LinkEvent(link.peer, LinkState.CONNECTED))
+                events_out.append(LinkEvent(link.peer, LinkState.CONNECTED))
             elif kind == _DISCONNECTED and link.is_up:
-                self._disconnected(link, told)
+                self._disconnected(link, events_out)
             elif kind == _DISCONNECTED:
-                self._handshake_failed(link, told)
+                self._handshake_failed(link, events_out)
             else:
                 link.denied = _DENIED[kind]
         if link.socket is socket and socket is not None:
-            socket.get(zmq.EVENTS)  # Or the descriptor would go on calling.
+            socket.get(zmq.EVENTS)  # Otherwise the descriptor would stay readable.
             if link.is_up:
                 self._flush(link)
 
-    def _disconnected(self, link: _Link, told: list[LinkEvent]) -> None:
-        told.append(LinkEvent(link.peer, LinkState.DISCONNECTED))
+    def _disconnected(self, link: _Link, events_out: list[LinkEvent]) -> None:
+        events_out.append(LinkEvent(link.peer, LinkState.DISCONNECTED))
         self._hang_up(link)
         is_short = time.monotonic() - link.up_since < _SHORT_LIFE_S
         link.short_lives = link.short_lives + 1 if is_short else 0
         if link.short_lives < _SHORT_LIVES_MAX:
-            self._dial_again(link, told, anew=True)
+            self._dial_again(link, events_out, anew=True)
             return
-        reason = "it ends every connection as soon as it is made: our name is another's there"
-        told.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
+        reason = "it closes every connection at once, because another member has our name there"
+        events_out.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
 
-    def _handshake_failed(self, link: _Link, told: list[LinkEvent]) -> None:
+    def _handshake_failed(self, link: _Link, events_out: list[LinkEvent]) -> None:
         link.keys_tried += 1
-        # Whoever denies us could read what we said: that was the right key of it.
+        # A peer that rejects this node could decrypt the handshake, so its key was the right one.
         if not link.denied and link.keys_tried < len(link.server_keys):
             link.key_number = (link.key_number + 1) % len(link.server_keys)
             self._close_socket(link)
-            self._dial_again(link, told)
+            self._dial_again(link, events_out)
             return
         link.keys_tried = 0
         if not link.denied and self._keys_changed(link):
             self._close_socket(link)
-            self._dial_again(link, told)
+            self._dial_again(link, events_out)
             return
-        reason = link.denied or "the handshake broke off: it has another key, or is no port of zray"
-        told.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
+        reason = link.denied or "the handshake broke off: it has another key, or is not a zray port"
+        events_out.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
         if link.denied:
             self._hang_up(link)
 
     def _keys_changed(self, link: _Link) -> bool:
-        """Look up what a peer that has none of the keys we know may show by now."""
-        before, number = link.server_keys, link.key_number
+        """Refresh the peer's keys after all have failed, and return whether they have changed."""
+        old_keys, old_index = link.server_keys, link.key_number
         with contextlib.suppress(SecurityError):
             self._look_up_keys(link)
-        if set(link.server_keys) != set(before):
+        if set(link.server_keys) != set(old_keys):
             return True
-        link.server_keys, link.key_number = before, number
+        link.server_keys, link.key_number = old_keys, old_index
         return False
 
-    def _dial_again(self, link: _Link, told: list[LinkEvent], *, anew: bool = False) -> None:
+    def _dial_again(self, link: _Link, events_out: list[LinkEvent], *, anew: bool = False) -> None:
         try:
             if anew:
-                self._look_up_keys(link)  # It may have changed them since.
+                self._look_up_keys(link)  # The peer may have rotated its key.
             self._dial(link)
-        except SecurityError as error:  # Our own key was taken from us meanwhile, or the peer's.
+        except SecurityError as error:  # This node's key or the peer's key was revoked.
             self._hang_up(link)
-            told.append(LinkEvent(link.peer, LinkState.REFUSED, str(error)))
+            events_out.append(LinkEvent(link.peer, LinkState.REFUSED, str(error)))
 
     def _dial(self, link: _Link) -> None:
-        """Begin a stream: a fresh socket under a fresh token.
+        """Start a stream with a new socket and a new token.
 
-        libzmq dials again by itself until a handshake succeeds; what it might do after a connection
-        has ended, the peer's inbox refuses by the token.
+        libzmq retries by itself until a handshake succeeds. If it reconnects after a disconnect,
+        the peer recognizes the old token and rejects the connection.
         """
         pair = None if self._keys is None else self._keys.pair(self._role)
         socket = self._context.socket(zmq.DEALER)
@@ -416,7 +410,7 @@ class Links:
         socket.setsockopt(zmq.SNDHWM, LINK_QUEUE_MESSAGES_MAX)
         socket.setsockopt(zmq.RCVHWM, 1)
         socket.setsockopt(zmq.MAXMSGSIZE, _ANSWER_BYTES_MAX)
-        # No queue without a connection: it would go to whoever answers there next.
+        # Queue nothing without a connection, or the next listener at that address would get it.
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.RECONNECT_IVL, _RECONNECT_MS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, _RECONNECT_MS_MAX)
@@ -457,13 +451,13 @@ class Links:
         close_monitored(socket, monitor, linger_ms)
 
     def drop(self, peer: bytes) -> None:
-        """Close the way to a peer and forget what waits for it."""
+        """Close the link to a peer, and drop its backlog."""
         link = self._links.pop(peer, None)
         if link is not None:
             self._close_socket(link)
 
     def close(self, linger_ms: int = 0) -> None:
-        """Close all; what libzmq has taken gets ``linger_ms`` to leave."""
+        """Close all links, allowing ``linger_ms`` for the messages in libzmq to be sent."""
         for link in self._links.values():
             if link.is_up:
                 self._flush(link)
@@ -473,10 +467,11 @@ class Links:
 
 
 def check_size(header: bytes, payloads: Sequence[Payload], size: int) -> None:
-    """Raise LocalProtocolError where a message is larger than a link carries."""
+    """Raise LocalProtocolError if a message is too large for a link."""
     largest = max(len(header), *map(len, payloads)) if payloads else len(header)
     if size > LINK_MESSAGE_BYTES_MAX or largest > LINK_FRAME_BYTES_MAX:
         raise LocalProtocolError(
-            f"a message of {size} bytes with a frame of {largest}: a link carries"
-            f" {LINK_MESSAGE_BYTES_MAX} and {LINK_FRAME_BYTES_MAX}; send objects by the bulk port"
+            f"a message of {size} bytes with a frame of {largest} bytes exceeds a link's"
+            f" limits of {LINK_MESSAGE_BYTES_MAX} and {LINK_FRAME_BYTES_MAX}; send objects"
+            " through the bulk port"
         )

@@ -1,10 +1,8 @@
-"""The TCP port of a node: one ROUTER that only receives, from members of the cluster.
+"""The receiving side of the peer links: a node's ROUTER for messages from other members.
 
-What    Every message comes with the key that its sender has proven to hold. A *stream* is what one
-        DEALER of zray/net/peer_dealers.py sends over one connection: in order and without gaps, or
-        it ends and both sides are told.
-Never   sends; believes what a peer says of itself before its key; unpickles.
-Spec    RFC 26 (CURVE), RFC 27 (ZAP), RFC 36 (ZRE).
+Every message comes with its sender's authenticated key. A *stream* is the sequence of messages that
+one DEALER (peer_dealers.py) sends over one connection. A stream is delivered in order and without
+gaps, or else it ends and both sides are notified.
 """
 
 from __future__ import annotations
@@ -21,19 +19,19 @@ from zray.net.tcp_connections import CONNECTIONS_MAX, Connection
 from zray.protocol.limits import HELLO_TIMEOUT_S
 
 LINK_FRAME_BYTES_MAX = 32 * 1024 * 1024
-"""Largest frame on a link (ZMQ_MAXMSGSIZE): objects go over the bulk port, in chunks."""
+"""The size limit of a frame (ZMQ_MAXMSGSIZE). Objects travel in chunks through the bulk port."""
 
 LINK_QUEUE_MESSAGES_MAX = 1000
-"""Messages that libzmq holds for a link in each direction before it pushes back."""
+"""The high-water mark of a link in each direction, at which libzmq applies backpressure."""
 
 ZERO_COPY_BYTES_MIN = 64 * 1024
-"""Below it a copy costs less than keeping the memory alive."""
+"""Below this size, a copy costs less than keeping the memory alive."""
 
 _CONTROL_EVERY = 256
-"""Messages between two looks at handshakes while messages never end."""
+"""Under sustained traffic, handshakes are served once per this many messages."""
 _STREAMS_MAX = 4096
-"""Streams that have ended, remembered so that libzmq's reconnect of one is refused."""
-# As in node_sockets.py: pyzmq's Python layer costs more than the message.
+"""The number of ended streams that are remembered in order to reject libzmq's reconnects."""
+# Call pyzmq's C layer directly: its Python layer costs more than the message.
 _recv = _Backend.recv
 _get = _Backend.get
 _EVENTS = int(zmq.EVENTS)
@@ -41,21 +39,20 @@ _POLLIN = int(zmq.POLLIN)
 _DONTWAIT = 1
 
 Payload = bytes | memoryview
-"""A memoryview where it is large: of memory that libzmq owns and this view keeps alive."""
+"""A large payload is a memoryview that keeps libzmq's buffer alive."""
 
 
 @frozen
 class Sender:
-    """Who sent a message: one per stream.
+    """The sender of a stream.
 
     Args:
-        peer: what it calls itself (Links' ``own``), b"" where it does not. The first member that
-            calls itself so is believed, no other one.
-        role: of its key. NODE where the inbox has no keys.
-        key: its public key (Z85), b"" where the inbox has no keys.
-        address: the IP address it dialled from.
-        stream: differs for every connection. A new one of the same peer: the old one has ended.
-        member: whose key that is, "" where the inbox has no keys.
+        peer: the name that it announced, or b"". Only the first member to use a name may use it.
+        role: the role of its key; NODE if the port has no keys.
+        key: its public key (Z85); b"" if the port has no keys.
+        address: its IP address.
+        stream: the connection's unique id. A peer's new stream ends its previous one.
+        member: the owner of the key; "" if the port has no keys.
     """
 
     peer: bytes
@@ -70,7 +67,7 @@ LinkMessage = tuple[Sender, bytes, list[Payload]]
 
 
 class _Inbound:
-    """One connection as the inbox knows it; ``sender`` is None where its messages are dropped."""
+    """An inbound connection. Its messages are dropped if ``sender`` is None."""
 
     __slots__ = ("connection", "sender")
 
@@ -80,22 +77,16 @@ class _Inbound:
 
 
 class LinkInbox:
-    """The one ROUTER that others' Links send to.
+    """The ROUTER that the PeerDealers of other nodes send to.
 
-    Poll ``descriptors`` for reading; when one is, call receive() until it returns None, then look
-    at ``departed``; call sweep() some times a second.
+    Poll ``descriptors`` for reading. When one is readable, call receive() until it returns None,
+    and then empty ``departed``. Call tick() several times a second.
 
     Args:
-        context: of this inbox alone among inboxes: a context has one ZAP handler.
-        keys: the members; None only on loopback, where everybody on this machine is let in.
-        host: IP address to bind, or "localhost"; "0.0.0.0" and "::" are all of this machine's.
-        port: 0: one that is free.
-        advertise: "HOST" or "HOST:PORT" that others reach it by, where that is not what is bound.
-        connections_max: TCP connections open at a time.
-        role: whose key to show.
+        advertise: the "HOST" or "HOST:PORT" at which peers reach the port, if it differs from the
+            bound address.
 
-    Raises SecurityError where others than this machine could reach a port without keys; OSError
-    (zmq.ZMQError's errno) where the address cannot be bound.
+    The other arguments and the errors are those of CurveRouter.
     """
 
     def __init__(
@@ -123,28 +114,29 @@ class LinkInbox:
         self._socket = self._port.socket
         self.port = self._port.port
         self.address = self._port.address(advertise)
-        """Where others reach it, as "tcp://HOST:PORT"."""
+        """The advertised endpoint, as "tcp://HOST:PORT"."""
         self._inbound: dict[bytes, _Inbound] = {}
         self._streams: OrderedDict[bytes, Sender] = OrderedDict()
         self._tokens: dict[bytes, bytes] = {}
         self._until_control = _CONTROL_EVERY
         self._taken = 0
-        """Messages since there were none."""
+        """The number of messages received since the socket was last empty."""
         self.departed: deque[Sender] = deque()
-        """Senders whose stream has ended, after their last message; for the caller to take."""
+        """The senders of ended streams, in order after their last messages. The caller removes
+        them."""
         self.descriptors = self._port.descriptors
 
     @property
     def server_key(self) -> bytes:
-        """What peers pass to Links.connect(); another one when the key in use was changed."""
+        """The key that peers pass to PeerDealers.connect(). It changes with a key rotation."""
         return self._port.server_key
 
     # -- receiving ---------------------------------------------------------------------------------
 
     def receive(self) -> LinkMessage | None:
-        """Return (sender, header, payloads) of the next message, or None where there is none.
+        """Serve handshakes, and return the next message as (sender, header, payloads).
 
-        Also answers handshakes. None says that all descriptors have been read: poll again.
+        None means that all descriptors are drained, so the caller may poll again.
         """
         while True:
             received = self.arrived()
@@ -153,19 +145,20 @@ class LinkInbox:
             if not self._serve_control():
                 self._depart()
                 return None
-            # A connection that ended has put its last messages here before.
+            # A closed connection queues its last messages before its event, so read again.
 
     def arrived(self) -> LinkMessage | None:
-        """Return the next message as receive() does, None where the first descriptor is read.
+        """Return the next message, or None once the first descriptor is drained.
 
-        For who is told of handshakes and ends by the other descriptor, and looks at ``has_ended``.
+        This is a faster receive() for callers that watch the second descriptor and
+        ``has_departures`` themselves.
         """
         socket = self._socket
         while True:
             if self._until_control == 0:
                 self._serve_control()
             self._until_control -= 1
-            # Mostly one comes at a time: then to ask costs half of what the exception does.
+            # Messages usually arrive singly, and this check costs half as much as the exception.
             if self._taken == 1 and not int(_get(socket, _EVENTS)) & _POLLIN:
                 self._taken = 0
                 return None
@@ -186,16 +179,16 @@ class LinkInbox:
                 payloads.append(frame.buffer if large else frame.bytes)
             if inbound.sender is None:
                 continue
-            if header or payloads:  # The empty one is how a stream begins.
+            if header or payloads:  # An empty message only opens a stream.
                 return inbound.sender, header, payloads
 
     @property
     def has_ended(self) -> bool:
-        """Whether receive() has to be called for ``departed`` to be complete."""
+        """Whether a stream has ended. Call receive() to complete ``departed``."""
         return bool(self._port.ended or self.departed)
 
     def _serve_control(self) -> bool:
-        """Answer handshakes and see who came and went; return whether there was anything."""
+        """Handle handshakes, connects and disconnects, and return whether there were any."""
         self._until_control = _CONTROL_EVERY
         return self._port.serve()
 
@@ -209,43 +202,44 @@ class LinkInbox:
                     self._streams.move_to_end(inbound.sender.peer, last=False)
 
     def sweep(self) -> None:
-        """Cut who has no right or no end; read changed keys. Some times a second.
-
-        Raises SecurityError where the folder of keys has become unusable: nobody new is let in
-        until it is mended, connections that are open stay.
-        """
+        """Enforce the traffic limits and apply key changes, as CurveRouter.tick() does."""
         for routing_id in self._port.sweep(drained=not self._taken):
             self._silence(self._inbound.get(routing_id))
 
-    # -- who it is ---------------------------------------------------------------------------------
+    # -- identifying senders ---------------------------------------------------------------------
 
     def _identify(self, routing_id: bytes, frame: zmq.Frame) -> _Inbound:
-        connection, caller = self._port.identify(routing_id, frame)
+        connection, peer_info = self._port.identify(routing_id, frame)
         inbound = self._inbound[routing_id] = _Inbound(connection, None)
-        if caller is None:
+        if peer_info is None:
             return inbound
         sender = Sender(
-            caller.peer, caller.role, caller.key, caller.address, routing_id, caller.member
+            peer_info.peer,
+            peer_info.role,
+            peer_info.key,
+            peer_info.address,
+            routing_id,
+            peer_info.member,
         )
-        if caller.peer:
-            return self._begin_stream(inbound, sender, caller)
+        if peer_info.peer:
+            return self._begin_stream(inbound, sender, peer_info)
         inbound.sender = sender
         return inbound
 
-    def _begin_stream(self, inbound: _Inbound, sender: Sender, caller: Caller) -> _Inbound:
-        former = self._streams.get(sender.peer)
-        if former is not None:
-            if self._tokens[sender.peer] == caller.token:
-                # libzmq has dialled again by itself: what was in flight between is missing.
+    def _begin_stream(self, inbound: _Inbound, sender: Sender, peer_info: Caller) -> _Inbound:
+        previous = self._streams.get(sender.peer)
+        if previous is not None:
+            if self._tokens[sender.peer] == peer_info.token:
+                # libzmq has reconnected by itself, so the messages in flight were lost.
                 return self._refuse(inbound, "stream with a gap")
-            lives = self._inbound.get(former.stream)
-            if lives is not None and lives.sender is not None:
-                # Its last messages must not come after the first ones of the new stream.
-                lives.sender = None
-                self.departed.append(former)
+            previous_inbound = self._inbound.get(previous.stream)
+            if previous_inbound is not None and previous_inbound.sender is not None:
+                # The old stream's last messages must not follow the new stream's first ones.
+                previous_inbound.sender = None
+                self.departed.append(previous)
         self._streams[sender.peer] = sender
         self._streams.move_to_end(sender.peer)
-        self._tokens[sender.peer] = caller.token
+        self._tokens[sender.peer] = peer_info.token
         while len(self._streams) > _STREAMS_MAX + len(self._inbound):
             oldest, _sender = self._streams.popitem(last=False)
             del self._tokens[oldest]
@@ -253,7 +247,7 @@ class LinkInbox:
         return inbound
 
     def refuse(self, sender: Sender, reason: str) -> None:
-        """Cut a connection whose sender has broken a rule of the caller's."""
+        """Close the connection of a sender that has violated the protocol."""
         inbound = self._inbound.get(sender.stream)
         if inbound is not None and inbound.sender is sender:
             self._refuse(inbound, reason)
@@ -270,12 +264,11 @@ class LinkInbox:
 
     @property
     def refused(self) -> Counter[str]:
-        """Connections and handshakes refused so far, by reason."""
+        """The number of rejected connections and handshakes, by reason."""
         return self._port.refused
 
     def __len__(self) -> int:
         return len(self._port)
 
     def close(self) -> None:
-        """Close the port and what belongs to it."""
         self._port.close()

@@ -1,9 +1,7 @@
-"""Polls: one for many descriptors, and a wait for a single one.
+"""Creates epoll objects, and waits for a single descriptor.
 
-What    new_poller() is an epoll, whose descriptor can itself be polled: a process has one for its
-        edges inside the one of its background thread. Where there is none, an error says what is
-        missing. is_readable() waits for one descriptor, whatever its number.
-Never   calls anybody back.
+zray needs epoll because an epoll descriptor can itself be polled: a process nests the poller of its
+direct channels inside the poller of its I/O thread.
 """
 
 from __future__ import annotations
@@ -17,32 +15,28 @@ from zray.errors import NodeStartError
 
 READABLE = 1
 WRITABLE = 4
-"""As in EPOLLIN and EPOLLOUT, which other systems do not even name."""
+"""The values of EPOLLIN and EPOLLOUT, which the select module defines only on Linux."""
 
 
 def new_poller() -> select.epoll:
-    """Return an empty poller.
-
-    Raises:
-        NodeStartError: this system has no epoll.
-    """
+    """Return an empty epoll object. Raise NodeStartError if the system has no epoll."""
     monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None:  # It takes epoll out of select, and keeps it.
+    if monkey is not None:  # gevent removes epoll from select, but keeps the original.
         with contextlib.suppress(AttributeError):
             make: Callable[[], select.epoll] = monkey.get_original("select", "epoll")
             return make()
     if not hasattr(select, "epoll"):
         raise NodeStartError(
-            f"zray's processes need epoll, and {sys.platform} has none: run them on Linux, for"
-            " example in a container; importing zray and its options works here"
+            f"zray's processes need epoll, and {sys.platform} has none: run them on Linux,"
+            " for example in a container. Importing zray and its options works here"
         )
     return select.epoll()
 
 
 def is_readable(descriptor: int, timeout_s: float) -> bool:
-    """Wait until a descriptor can be read or is at its end; False where the time is over first.
+    """Wait until a descriptor is readable or at EOF. Return False on a timeout.
 
-    Not select.select(): it refuses numbers from 1024 on, which a program with many files has.
+    select.select() would reject descriptors from 1024 up, which programs with many files have.
     """
     poll = select.poll()
     poll.register(descriptor, select.POLLIN)

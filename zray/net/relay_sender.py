@@ -1,11 +1,9 @@
-"""What a node brings to its processes from processes of other nodes: over edges, like theirs.
+"""Delivers messages from the processes of other nodes to the processes of this node.
 
-What    One stream to each process that somebody elsewhere speaks to, in ZMTP like all edges, so
-        that the thread that waits there reads it itself: through the mailbox every message
-        would pass the node's I/O thread as well. Where there is no descriptor for one, its
-        messages wait.
-Never   blocks: what the kernel does not take is kept and leaves when it can. Receives.
-Spec    RFC 37/ZMTP.
+The node opens a direct channel to each recipient, so that the recipient's waiting thread reads the
+messages itself. Sending them through the node's DEALER would add a hop through ZeroMQ's I/O thread.
+Sending never blocks: messages are buffered while the socket is full or the node has no free
+descriptor.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from .zmtp import MORE, frame, prefix, ready
 _READ_BYTES = 4096
 _PIECE_BYTES = 128 * 1024
 _PIECES_MAX = 32
-"""Written to one process before the others have their turn."""
+"""The buffers written to one process before the others get their turn."""
 _NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE)
 
 
@@ -37,16 +35,15 @@ class _Way:
         self.endpoint = endpoint
         self.process = process
         self.socket = sock
-        """None: there was no descriptor for it yet."""
+        """None until a descriptor is free."""
         self.outbound: deque[bytearray] = deque()
-        """What the kernel has not taken, in pieces: much may wait for a process that is busy."""
+        """The unsent bytes, in several buffers because a busy process may have a large backlog."""
         self.nbytes = 0
-        """Of that."""
+        """The total size of ``outbound``."""
         self.behind: list[Callable[[], None]] = []
-        """Called when the kernel has taken it."""
+        """The callbacks to run once ``outbound`` is empty."""
 
     def keep(self, data: bytes | memoryview) -> None:
-        """Keep what has to wait."""
         if not self.outbound or len(self.outbound[-1]) >= _PIECE_BYTES:
             self.outbound.append(bytearray())
         self.outbound[-1] += data
@@ -54,14 +51,14 @@ class _Way:
 
 
 class Deliveries:
-    """Streams to the processes of this node.
+    """The relay streams to the processes of this node.
 
-    Poll ``descriptor`` for reading and call serve() when it is.
+    Poll ``descriptor`` for reading, and call serve() when it is readable.
 
     Args:
         node: this node's id.
-        secret: of the node: who has it is believed.
-        header: of each message, as frames.pack() made it.
+        secret: the node's secret, from which its token is derived.
+        header: the packed header that precedes every envelope.
     """
 
     def __init__(self, node: bytes, secret: bytes, header: bytes) -> None:
@@ -73,150 +70,146 @@ class Deliveries:
         self.descriptor = self._poller.fileno()
 
     def send(self, process: bytes, endpoint: str, envelopes: Sequence[Payload]) -> bool:
-        """Send a message for each envelope, all at once; False where the process is gone.
+        """Send a message for each envelope in a single write. Return False if the process is dead.
 
         Args:
-            process: of this node.
-            endpoint: of its mailbox, "ipc://…".
-            envelopes: as they came (zray/protocol/relay.py).
+            endpoint: the process's "ipc://" endpoint.
+            envelopes: the envelopes as received (zray/protocol/relay.py).
         """
-        way = self._ways.get(process) or self._open(process, endpoint)
-        if way is None:
+        stream = self._ways.get(process) or self._open(process, endpoint)
+        if stream is None:
             return False
-        if len(envelopes) == 1:  # As mostly.
+        if len(envelopes) == 1:  # This is the common case.
             (envelope,) = envelopes
             parts: list[Payload] = [self._first, prefix(0, len(envelope)), envelope]
         else:
             parts = []
             for envelope in envelopes:
                 parts += (self._first, prefix(0, len(envelope)), envelope)
-        self._write(way, b"".join(parts))
+        self._write(stream, b"".join(parts))
         return True
 
     def _open(self, process: bytes, endpoint: str) -> _Way | None:
-        way = _Way(process, endpoint, None)
+        stream = _Way(process, endpoint, None)
         try:
-            self._connect(way)
+            self._connect(stream)
         except OSError as error:
             if error.errno not in _NO_DESCRIPTORS:
-                return None  # It has died; its lifeline is about to tell.
-        self._ways[process] = way
-        self._write(way, self._hello)
-        return way
+                return None  # The process has died, and its control channel is about to report it.
+        self._ways[process] = stream
+        self._write(stream, self._hello)
+        return stream
 
-    def _connect(self, way: _Way) -> None:
+    def _connect(self, stream: _Way) -> None:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            sock.connect(path_of(way.endpoint))
+            sock.connect(path_of(stream.endpoint))
         except OSError:
             sock.close()
             raise
         sock.setblocking(False)
-        way.socket = sock
-        self._by_descriptor[sock.fileno()] = way
+        stream.socket = sock
+        self._by_descriptor[sock.fileno()] = stream
         self._poller.register(sock.fileno(), READABLE)
 
     def retry(self) -> None:
-        """Connect those for whom there was no descriptor; a few times a second."""
-        for way in [each for each in self._ways.values() if each.socket is None]:
+        """Retry the connects that found no free descriptor. Call it several times a second."""
+        for stream in [each for each in self._ways.values() if each.socket is None]:
             try:
-                self._connect(way)
+                self._connect(stream)
             except OSError as error:
                 if error.errno not in _NO_DESCRIPTORS:
-                    self.drop(way.process)
+                    self.drop(stream.process)
                 continue
-            if way.socket is not None and way.outbound:
-                self._poller.modify(way.socket.fileno(), READABLE | WRITABLE)
-                self._flush(way)
+            if stream.socket is not None and stream.outbound:
+                self._poller.modify(stream.socket.fileno(), READABLE | WRITABLE)
+                self._flush(stream)
 
-    def _write(self, way: _Way, data: bytes) -> None:
-        if way.outbound or way.socket is None:
-            way.keep(data)
+    def _write(self, stream: _Way, data: bytes) -> None:
+        if stream.outbound or stream.socket is None:
+            stream.keep(data)
             return
         try:
-            sent = way.socket.send(data)
+            sent = stream.socket.send(data)
         except (BlockingIOError, InterruptedError):
             sent = 0
         except OSError:
-            self.drop(way.process)
+            self.drop(stream.process)
             return
         if sent < len(data):
-            way.keep(memoryview(data)[sent:])
-            self._poller.modify(way.socket.fileno(), READABLE | WRITABLE)
+            stream.keep(memoryview(data)[sent:])
+            self._poller.modify(stream.socket.fileno(), READABLE | WRITABLE)
 
     def serve(self) -> None:
-        """Send on what has waited; forget the dead."""
+        """Flush the writable streams, and drop those of dead processes."""
         for descriptor, events in self._poller.poll(0):
-            way = self._by_descriptor.get(descriptor)
-            if way is None:
+            stream = self._by_descriptor.get(descriptor)
+            if stream is None:
                 continue
             if events & WRITABLE:
-                self._flush(way)
+                self._flush(stream)
             if events & ~WRITABLE:
-                self._read(way)
+                self._read(stream)
 
-    def _flush(self, way: _Way) -> None:
-        assert way.socket is not None
-        outbound = way.outbound
+    def _flush(self, stream: _Way) -> None:
+        assert stream.socket is not None
+        outbound = stream.outbound
         for _ in range(_PIECES_MAX):
             try:
-                sent = way.socket.send(outbound[0])
+                sent = stream.socket.send(outbound[0])
             except (BlockingIOError, InterruptedError):
                 return
             except OSError:
-                self.drop(way.process)
+                self.drop(stream.process)
                 return
-            way.nbytes -= sent
+            stream.nbytes -= sent
             if sent < len(outbound[0]):
                 del outbound[0][:sent]
                 return
             outbound.popleft()
             if not outbound:
-                self._poller.modify(way.socket.fileno(), READABLE)
-                behind, way.behind = way.behind, []
-                for then in behind:
-                    then()
+                self._poller.modify(stream.socket.fileno(), READABLE)
+                callbacks, stream.behind = stream.behind, []
+                for callback in callbacks:
+                    callback()
                 return
 
-    def _read(self, way: _Way) -> None:
-        """Its READY, which says nothing we do not know, or its end."""
-        assert way.socket is not None
+    def _read(self, stream: _Way) -> None:
+        """Discard the process's READY command, or detect the end of the stream."""
+        assert stream.socket is not None
         try:
-            data = way.socket.recv(_READ_BYTES)
+            data = stream.socket.recv(_READ_BYTES)
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
             data = b""
         if not data:
-            self.drop(way.process)
+            self.drop(stream.process)
 
     def drop(self, process: bytes) -> None:
-        """A process is gone."""
-        way = self._ways.pop(process, None)
-        if way is not None and way.socket is not None:
-            descriptor = way.socket.fileno()
+        stream = self._ways.pop(process, None)
+        if stream is not None and stream.socket is not None:
+            descriptor = stream.socket.fileno()
             del self._by_descriptor[descriptor]
             self._poller.unregister(descriptor)
-            way.socket.close()
+            stream.socket.close()
 
-    def call_behind(self, process: bytes, then: Callable[[], None]) -> None:
-        """Call back when the kernel has all that was sent to a process: at once, mostly.
+    def call_behind(self, process: bytes, callback: Callable[[], None]) -> None:
+        """Call back once the kernel has accepted everything sent to a process so far.
 
-        Never where the process dies first.
+        That is usually immediately. The callback is dropped if the process dies first.
         """
-        way = self._ways.get(process)
-        if way is None or not way.outbound:
-            then()
+        stream = self._ways.get(process)
+        if stream is None or not stream.outbound:
+            callback()
         else:
-            way.behind.append(then)
+            stream.behind.append(callback)
 
     def backlog_bytes(self, process: bytes) -> int:
-        """Return how many bytes wait for a process that does not read."""
-        way = self._ways.get(process)
-        return 0 if way is None else way.nbytes
+        stream = self._ways.get(process)
+        return 0 if stream is None else stream.nbytes
 
     def close(self) -> None:
-        """Close all."""
         for process in list(self._ways):
             self.drop(process)
         self._poller.close()

@@ -1,11 +1,7 @@
-"""What the kernel has no room for just now: descriptors, buffers, memory.
+"""Retries after transient resource errors: a lack of descriptors, buffers or memory.
 
-What    is_shortage() tells such an error from the end of a connection, which it looks like where
-        any OSError is taken for one: then a moment without memory would cost the life of a process
-        that is well, or a message that nobody repeats. is_for_now() says of a call that does not
-        block whether it is worth trying again. patiently() tries again until it is done, and
-        start_thread() does for threads.
-Never   holds anything in reserve: zray/net/fds.py does.
+Code that treats every OSError as a closed connection would kill a healthy process, or lose a
+message, because of a brief lack of memory. These functions tell the two cases apart.
 """
 
 from __future__ import annotations
@@ -22,24 +18,21 @@ T = TypeVar("T")
 
 
 def is_shortage(error: OSError) -> bool:
-    """Whether the kernel has refused a call for want of something, and may take it later."""
+    """Return whether the kernel lacked a resource, so that the call may succeed later."""
     return error.errno in _SHORTAGES
 
 
 def is_for_now(error: OSError) -> bool:
-    """Whether a call that does not block has found no room, of whatever kind."""
+    """Return whether a non-blocking call should be retried later."""
     return isinstance(error, BlockingIOError | InterruptedError) or is_shortage(error)
 
 
-def patiently(attempt: Callable[[], T], for_s: float = float("inf")) -> T:
-    """Return what a call returns once the kernel has room for it.
+def patiently(attempt: Callable[[], T], timeout_s: float = float("inf")) -> T:
+    """Call ``attempt`` until it no longer fails with a resource error, and return its result.
 
     Args:
-        attempt: does nothing where it raises.
-        for_s: how long to try; 0: once.
-
-    Raises:
-        OSError: any other error, or a shortage that lasts longer.
+        attempt: a call that has no effect if it raises.
+        timeout_s: the time after which the error is raised; 0 for a single attempt.
     """
     deadline: float | None = None
     while True:
@@ -47,26 +40,22 @@ def patiently(attempt: Callable[[], T], for_s: float = float("inf")) -> T:
             return attempt()
         except OSError as error:
             now = time.monotonic()
-            deadline = now + for_s if deadline is None else deadline
+            deadline = now + timeout_s if deadline is None else deadline
             if not is_shortage(error) or now >= deadline:
                 raise
             time.sleep(_PAUSE_S)
 
 
-def start_thread(thread: threading.Thread, for_s: float = float("inf")) -> None:
-    """Start a thread once there is room for it.
-
-    Raises:
-        OSError: there has been none for so long.
-    """
-    deadline = time.monotonic() + for_s
+def start_thread(thread: threading.Thread, timeout_s: float = float("inf")) -> None:
+    """Start a thread, retrying while the system lacks resources. Raise OSError on a timeout."""
+    deadline = time.monotonic() + timeout_s
     while True:
         try:
             thread.start()
             return
         except RuntimeError as error:
             if thread.ident is not None:
-                raise  # It runs, or has run.
+                raise  # The thread was already started.
             if time.monotonic() >= deadline:
                 raise OSError(errno.EAGAIN, str(error)) from error
         time.sleep(_PAUSE_S)

@@ -1,6 +1,7 @@
-"""A process's stream of calls to its node, and the answers that come back on it.
+"""A process's end of its RPC stream to the node.
 
-Calls leave once and in order, and answers stay until taken, wherever an exception interrupts.
+The stream is interrupt-safe: whenever an asynchronous exception strikes, requests are sent once and
+in order, and replies stay queued until the caller takes them.
 """
 
 from __future__ import annotations
@@ -21,33 +22,32 @@ from .send_buffer import READ_BYTES, Outflow
 
 _LENGTH = struct.Struct("<I")
 _TOGETHER_MAX = 64
-"""Messages sent at once: they are copied for it, and may be long."""
+"""The messages joined for one write. Joining copies them, and they may be large."""
 
 
 class Calls:
-    """One end of a stream whose socket blocks. One thread sends at a time, one receives."""
+    """A blocking RPC stream. One thread may send while another receives."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
         self.answers: deque[bytes] = deque()
-        """Read and not taken."""
+        """Complete replies that the caller has not taken yet."""
         self._outflow = Outflow(sock)
         self.unsent = self._outflow.pieces
-        """What an exception has kept here; it leaves with the next send()."""
+        """The remainder of an interrupted send. The next send() writes it first."""
         self._received: list[bytes] = []
-        """Bytes read since the last whole message."""
+        """The bytes read since the last complete message."""
         self._wanted = 0
-        """How many of them are worth a look."""
+        """The size that ``_received`` must reach before it is parsed again."""
 
     def send(self, messages: Sequence[bytes], then: Callable[[], object] = bool) -> None:
-        """Send messages, with few system calls: the node wakes once.
+        """Send packed messages with few system calls, so that the node wakes only once.
 
         Args:
-            messages: as they are packed.
-            then: a function of C for the step in which the first of them begin to leave, and with
-                them all: it forgets them where they came from.
+            on_queued: a C function, called in the same atomic step that queues the messages. It
+                should remove them from their source.
 
-        Raises OSError where the node is gone.
+        Raises OSError if the node has died.
         """
         parts: list[bytes] = []
         for message in messages:
@@ -60,9 +60,9 @@ class Calls:
         patiently(self._outflow.push)
 
     def receive(self) -> bool:
-        """Wait until there is an answer; False at the stream's end.
+        """Wait until a reply is available. Return False at the end of the stream.
 
-        Raises OSError where the node died with words of ours unread, or the time is over.
+        Raises OSError on a timeout, or if the node died with unread requests.
         """
         received = self._received
         while not self.answers:
@@ -77,33 +77,32 @@ class Calls:
 
     @property
     def has_come(self) -> bool:
-        """Whether the next answer has begun to come, or the stream's end."""
+        """Whether the next reply has started to arrive, or the stream has ended."""
         return bool(self.answers or self._received) or is_readable(self.socket.fileno(), 0.0)
 
     def _take_apart(self) -> None:
-        """Make messages of what was read, in one step with forgetting it."""
+        """Move the complete replies from the input to ``replies``, in one atomic step."""
         received = self._received
         if sum(map(len, received)) < self._wanted:
-            return  # Of a long answer: it is put together once.
+            return  # A large reply is joined only once.
         data = b"".join(received)
-        found: list[bytes] = []
-        at = wanted = 0
+        replies: list[bytes] = []
+        at = needed = 0
         while len(data) - at >= 4:
             (length,) = _LENGTH.unpack_from(data, at)
             if length > CHANNEL_MESSAGE_BYTES_MAX:
-                raise RemoteProtocolError(f"an answer of {length} bytes")
+                raise RemoteProtocolError(f"a reply of {length} bytes")
             if len(data) - at - 4 < length:
-                wanted = 4 + length
+                needed = 4 + length
                 break
-            found.append(data[at + 4 : at + 4 + length])
+            replies.append(data[at + 4 : at + 4 + length])
             at += 4 + length
         rest = partial(received.__setitem__, slice(None), [data[at:]] if at < len(data) else [])
         at_once(
-            partial(self.answers.extend, found), rest, partial(setattr, self, "_wanted", wanted)
+            partial(self.answers.extend, replies), rest, partial(setattr, self, "_wanted", needed)
         )
 
     def close(self) -> None:
-        """Close the socket."""
         self.socket.close()
 
 

@@ -1,9 +1,7 @@
-"""What waits to be written to a stream socket, and how much of it the kernel has taken.
+"""An interrupt-safe buffer of the bytes that wait to be written to a stream socket.
 
-What    A piece is queued in one step and forgotten when all of it has left. How much the kernel
-        took is noted by the very step that gives it: an exception from outside, at whatever place,
-        neither repeats bytes nor leaves any out.
-Never   waits by itself: a socket that blocks does.
+The same atomic step that calls send() records how many bytes the kernel accepted, so an
+asynchronous exception can neither repeat nor skip bytes.
 """
 
 from __future__ import annotations
@@ -12,17 +10,16 @@ import socket
 from collections import deque
 
 READ_BYTES = 64 * 1024
-"""Asked for at a time. For 128 KiB or more malloc() may ask the kernel: 4 us became 20."""
+"""The size of a read. From 128 KiB, malloc() may call the kernel, which turned 4 us into 20."""
 READ_LONG_BYTES = 1024 * 1024
-"""The same where that much has just come, and more seems to follow: what comes in small pieces is
-copied more often."""
+"""The size of a read after a full one. Reading a large message in small parts costs more copies."""
 
 Piece = tuple[bytes, list[int]]
-"""Bytes, and how many of them were taken each time."""
+"""A buffer, and the number of bytes that each send() accepted."""
 
 
 class Outflow:
-    """The bytes on their way into one socket. One thread at a time."""
+    """The unsent bytes of one socket. One thread at a time."""
 
     __slots__ = ("pieces", "socket")
 
@@ -31,20 +28,16 @@ class Outflow:
         self.pieces: deque[Piece] = deque()
 
     def push(self) -> None:
-        """Give the kernel all there is.
-
-        Raises OSError as socket.send() does, BlockingIOError where the rest has to wait.
-        """
+        """Write all buffered bytes. Raise the errors of socket.send(), such as BlockingIOError."""
         pieces, send = self.pieces, self.socket.send
         while pieces:
-            data, taken = pieces[0]
-            at = sum(taken) if taken else 0
+            data, written = pieces[0]
+            at = sum(written) if written else 0
             if at < len(data):
-                taken.extend(map(send, (memoryview(data)[at:] if at else data,)))
-            if sum(taken) == len(data):
+                written.extend(map(send, (memoryview(data)[at:] if at else data,)))
+            if sum(written) == len(data):
                 pieces.popleft()
 
     @property
     def nbytes(self) -> int:
-        """The bytes that have not left."""
-        return sum(len(data) - sum(taken) for data, taken in self.pieces)
+        return sum(len(data) - sum(written) for data, written in self.pieces)

@@ -1,9 +1,9 @@
-"""The TCP connections of one bound socket: how many there may be, and which one must go.
+"""Limits on the TCP connections of a bound libzmq socket.
 
-What    libzmq accepts whoever dials and bounds only single frames. Its monitor tells of each
-        connection; those too many, too slow to show a key, or that send a message without end are
-        shut down, which libzmq takes for a peer that left.
-Never   touches a descriptor of anything but the port it guards.
+libzmq accepts every connection and limits only the size of a frame. This module tracks the
+connections through the socket's monitor. It shuts down those that exceed the limits on connections
+or on pending handshakes, and those that send an endless message. libzmq treats the shutdown as a
+disconnect by the peer.
 """
 
 from __future__ import annotations
@@ -20,32 +20,33 @@ from zmq.backend import Socket as _Backend
 from zray.protocol.limits import UNNAMED_CONNECTIONS_MAX
 
 CONNECTIONS_MAX = 2048
-"""Open TCP connections of one port; one more is shut down."""
+"""The limit on the open connections of one port."""
 
 ADDRESS_CONNECTIONS_MAX = 1024
-"""Of these, such that come from one IP address: a cluster may stand behind one."""
+"""The limit on the connections from one IP address. A whole cluster may be behind one NAT."""
 
 ADDRESS_STRANGERS_MAX = 128
-"""Connections from one address that have not shown a key; its own oldest makes way."""
+"""The limit on the unauthenticated connections from one address. Its oldest one is evicted."""
 
 STRANGER_BYTES_MAX = 16 * 1024
-"""What a connection may send before it has shown a key; a CURVE handshake takes 600 bytes."""
+"""The bytes that an unauthenticated connection may send. A CURVE handshake takes 600."""
 
 UNFINISHED_BYTES_MAX = 128 * 1024 * 1024
-"""What a connection may send without completing a message: twice the largest one."""
+"""The bytes that a connection may send without completing a message: twice the largest one."""
 
 _WELCOMED_BYTES = 234
-"""What libzmq sends of a CURVE handshake before it knows the peer's key: greeting and WELCOME."""
+"""The size of the greeting and WELCOME, which libzmq sends before it knows the peer's key."""
 
 _ERROR_BYTES = 12
-"""What it sends after them to whom it refuses. A READY is longer, so more than both is one."""
+"""The size of the ERROR that follows them on a rejection. READY is longer, so a peer that was sent
+more than this sum is authenticated."""
 
 _recv = _Backend.recv
 _DONTWAIT = 1
 _EVENT = struct.Struct("=HI")
 _TRAFFIC = struct.Struct("=QQ")
 _TRAFFIC_AT = 120
-"""Of tcpi_bytes_acked and tcpi_bytes_received in struct tcp_info (Linux 4.2)."""
+"""The offset of tcpi_bytes_acked and tcpi_bytes_received in struct tcp_info (Linux 4.2)."""
 _ACCEPTED = int(zmq.EVENT_ACCEPTED)
 _DISCONNECTED = int(zmq.EVENT_DISCONNECTED)
 _FAILED = {
@@ -53,7 +54,7 @@ _FAILED = {
     int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "handshake refused",
 }
 _SWEEP_CONNECTIONS = 128
-"""Of those with a key, looked at in one sweep."""
+"""The number of authenticated connections that one tick checks."""
 
 monitor_numbers = itertools.count()
 
@@ -61,18 +62,15 @@ monitor_numbers = itertools.count()
 def open_monitor(
     context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[bytes], events: int
 ) -> zmq.Socket[bytes]:
-    """Return the socket on which libzmq tells of the events of another one.
-
-    Call it before the bind or the connect.
-    """
+    """Return a socket that reports another socket's events. Call it before bind or connect."""
     endpoint = f"inproc://zray-monitor-{next(monitor_numbers)}"
     socket.monitor(endpoint, events)
     monitor = context.socket(zmq.PAIR)
     monitor.setsockopt(zmq.LINGER, 0)
-    # The I/O thread blocks on a full monitor, and with it all links: this one is never full.
+    # A full monitor would block the I/O thread and thus all links, so make it unbounded.
     monitor.setsockopt(zmq.RCVHWM, 0)
     monitor.connect(endpoint)
-    # A pipe tells of its first message only who has found it empty before.
+    # A pipe signals its first message only to a reader that has found it empty before.
     monitor.get(zmq.EVENTS)
     return monitor
 
@@ -82,8 +80,8 @@ def close_monitored(
 ) -> None:
     """Close a socket and its monitor.
 
-    The order matters: an event for a monitor that nobody holds any more blocks the I/O thread, and
-    with it all other sockets of the context.
+    The order matters: an event for a closed monitor would block the I/O thread, and thus all other
+    sockets of the context.
     """
     socket.disable_monitor()
     monitor.close(0)
@@ -91,17 +89,16 @@ def close_monitored(
 
 
 def read_event(monitor: zmq.Socket[bytes]) -> tuple[int, int] | None:
-    """Return (event, value) of the next event, None where there is none."""
     try:
         event, value = _EVENT.unpack(_recv(monitor, _DONTWAIT))
     except zmq.Again:
         return None
-    _recv(monitor, 0)  # The endpoint: always our own.
+    _recv(monitor, 0)  # The second frame is the socket's own endpoint.
     return event, value
 
 
 class Connection:
-    """One TCP connection whose peer has shown its key."""
+    """An authenticated TCP connection."""
 
     __slots__ = (
         *("address", "descriptor", "messages", "messages_seen", "received_then", "routing_id"),
@@ -112,24 +109,21 @@ class Connection:
         self.descriptor = descriptor
         self.address = ""
         self.messages = 0
-        """Complete messages, counted by whoever receives them."""
+        """The number of complete messages. The receiver increments it."""
         self.messages_seen = -1
         self.received_then = 0
 
 
 class Connections:
-    """What is connected to one socket. Make it before the bind, and set ``port`` after it.
+    """The connections of one socket. Create it before the bind, and set ``port`` afterwards.
 
     Args:
-        context: of the socket.
-        socket: not bound yet.
-        connections_max: connections in all.
-        strangers_max: of these, such that have not shown a key; the oldest makes way.
-        address_connections_max: of all, such that come from one IP address.
-        address_strangers_max: of strangers, such that come from one IP address.
-        probes: whether a peer sends an empty message as soon as it has shown its key. Else it may
-            be silent for hours, so that strangers may be as many as others.
-        has_keys: whether peers have to show one.
+        unauthenticated_max: the limit on unauthenticated connections. The oldest is evicted.
+        address_connections_max: the limit on the connections from one IP address.
+        address_unauthenticated_max: the limit on the unauthenticated ones among those.
+        probes: whether peers send an empty message right after the handshake. If not, a valid peer
+            may stay unidentified for hours, so only the overall limits apply.
+        has_keys: whether peers must present a key.
     """
 
     def __init__(
@@ -146,9 +140,9 @@ class Connections:
     ) -> None:
         self.port = 0
         self.path = ""
-        """Of the socket, where it has no port."""
+        """The socket's path, if it is a unix socket."""
         self.ended: deque[bytes] = deque()
-        """Routing ids whose connection has ended, for the caller to take."""
+        """The routing ids of closed connections. The caller removes them."""
         self.refused: Counter[str] = Counter()
         self._connections_max = connections_max
         self._strangers_max = strangers_max if probes else connections_max
@@ -157,10 +151,10 @@ class Connections:
         self._probes = probes
         self._has_keys = has_keys
         self._strangers: dict[int, str] = {}
-        """Where they came from, the oldest first."""
+        """The address of each unauthenticated connection, by descriptor, oldest first."""
         self._named: dict[int, Connection] = {}
         self._from: Counter[str] = Counter()
-        """Connections in all by the address they came from."""
+        """The number of connections from each address."""
         self._strangers_from: Counter[str] = Counter()
         self._next_looked_at = 0
         events = _ACCEPTED | _DISCONNECTED
@@ -174,14 +168,13 @@ class Connections:
         return len(self._strangers) + len(self._named)
 
     def has(self, connection: Connection) -> bool:
-        """Return whether a connection that was named is still there."""
         return self._named.get(connection.descriptor) is connection
 
     def serve(self) -> bool:
-        """Take note of who came and went, and enforce the limits; return whether any did."""
-        any_came = False
+        """Handle connects and disconnects, enforce the limits; return whether there were any."""
+        had_events = False
         while (event := read_event(self._monitor)) is not None:
-            any_came = True
+            had_events = True
             kind, value = event
             if kind == _ACCEPTED:
                 self._accepted(value)
@@ -192,7 +185,7 @@ class Connections:
                     self._forget(connection)
             else:
                 self.refused[_FAILED[kind]] += 1
-        return any_came
+        return had_events
 
     def _accepted(self, descriptor: int) -> None:
         address = _peer_address(descriptor)
@@ -204,8 +197,8 @@ class Connections:
         elif self._from[address] > self._address_connections_max:
             self.cut(descriptor, "too many connections from one address")
         elif self._strangers_from[address] > self._address_strangers_max:
-            # An honest handshake takes milliseconds, so the one that has waited longest is none.
-            oldest = next(each for each, where in self._strangers.items() if where == address)
+            # A genuine handshake takes milliseconds, so the oldest one is the most suspect.
+            oldest = next(each for each, source in self._strangers.items() if source == address)
             self.cut(oldest, "too many handshakes from one address")
         elif len(self._strangers) > self._strangers_max:
             self.cut(next(iter(self._strangers)), "too many handshakes")
@@ -221,12 +214,12 @@ class Connections:
         _count(self._from, connection.address, -1)
 
     def name(self, routing_id: bytes, descriptor: int) -> Connection:
-        """Take note that a message came: whoever is behind this descriptor has shown its key."""
+        """Mark a connection as authenticated, because its first message has arrived."""
         self.serve()
         connection = Connection(routing_id, descriptor)
         earlier = self._named.pop(descriptor, None)
         if earlier is not None:
-            # The number was given anew before the first message of its former holder was read.
+            # The descriptor was reused before its previous connection's first message was read.
             self._forget(earlier)
         address = self._strangers.pop(descriptor, None)
         if address is not None:
@@ -235,22 +228,22 @@ class Connections:
             address = earlier.address
             _count(self._from, address, 1)
         else:
-            self.ended.append(routing_id)  # It left before its first message was read.
+            self.ended.append(routing_id)  # It closed before its first message was read.
             return connection
         connection.address = address
         self._named[descriptor] = connection
         return connection
 
     def cut(self, descriptor: int, reason: str) -> None:
-        """Shut a connection down; it counts no longer, libzmq tells of its end in a moment."""
+        """Shut a connection down. libzmq reports the disconnect shortly afterwards."""
         self.refused[reason] += 1
         self._stranger_left(descriptor)
         try:
             duplicate = os.dup(descriptor)
         except OSError:
-            return  # It has ended by itself.
-        # libzmq may have closed the descriptor meanwhile, and the process opened something else
-        # under its number: only what is a connection to this port is shut down.
+            return  # The connection has already closed.
+        # libzmq may have closed the descriptor, and the process may have reused its number, so
+        # check that it is still a connection to this port.
         try:
             connection = sockets.socket(fileno=duplicate)
         except OSError:
@@ -262,14 +255,14 @@ class Connections:
                 if (name == self.path) if isinstance(name, str) else (name[1] == self.port):
                     connection.shutdown(sockets.SHUT_RDWR)
             except (OSError, IndexError, TypeError):
-                return  # Not connected any more, or not of a network.
+                return  # It is disconnected, or is not a network socket.
 
     def sweep(self, *, drained: bool) -> None:
-        """Cut those that send without end. Call it some times a second.
+        """Close the connections that send too much. Call it several times a second.
 
         Args:
-            drained: all complete messages have been received, so what else has come is a part of
-                one; only then is it held against a connection that has shown a key, or needs none.
+            drained: whether all complete messages have been received. Only then do additional bytes
+                belong to an incomplete message, and count against an admitted peer.
         """
         for descriptor in list(self._strangers):
             acknowledged, received = _traffic(descriptor)
@@ -295,19 +288,18 @@ class Connections:
                 self.cut(connection.descriptor, "message without end")
 
     def close(self) -> None:
-        """Close the socket and its monitor."""
         close_monitored(self._socket, self._monitor)
 
 
-def _count(counter: Counter[str], address: str, more: int) -> None:
-    """Count up or down; what has come to nothing is not kept."""
-    counter[address] += more
+def _count(counter: Counter[str], address: str, delta: int) -> None:
+    """Add to a counter, and delete the entry when it reaches zero."""
+    counter[address] += delta
     if counter[address] <= 0:
         del counter[address]
 
 
 def _peer_address(descriptor: int) -> str:
-    """Return where a TCP connection comes from; "" where it has ended already."""
+    """Return the peer's IP address, or "" if the connection has closed."""
     try:
         connection = sockets.socket(fileno=descriptor)
     except OSError:
@@ -321,10 +313,7 @@ def _peer_address(descriptor: int) -> str:
 
 
 def _traffic(descriptor: int) -> tuple[int, int]:
-    """Return how many bytes the peer of a TCP connection has acknowledged, and has sent.
-
-    Both are 0 where it is none any more.
-    """
+    """Return the bytes that a TCP peer has acknowledged and has sent; zeros if it has closed."""
     try:
         connection = sockets.socket(fileno=descriptor)
     except OSError:

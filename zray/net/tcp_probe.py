@@ -1,9 +1,8 @@
-"""Is somebody still there? One TCP connection that asks the kernel of another machine.
+"""Checks with one TCP connection whether a node's process has died.
 
-What    Prober tries, in a thread beside the loop, whether a port is still listened to. A process
-        that was killed leaves a port that refuses; one that only lost its connections greets who
-        connects, however busy its own loop is.
-Never   takes silence for an answer: a cable that is cut says nothing, and the lease decides then.
+The port of a killed process refuses connections, whereas a live process greets them, however busy
+its event loop is. Silence proves nothing, because it may be a network partition; the node's lease
+decides that case.
 """
 
 from __future__ import annotations
@@ -17,10 +16,10 @@ _TIMEOUT_S = 1.0
 
 
 class Prober:
-    """Asks, and keeps what was found until it is taken; one thread may call it.
+    """Runs probes in background threads and collects their results. One thread may call it.
 
     Args:
-        wake: called, from another thread, when take_gone() has something.
+        wake: called from another thread when take_dead() has a result.
     """
 
     def __init__(self, wake: Callable[[], object]) -> None:
@@ -28,7 +27,7 @@ class Prober:
         self._gone: deque[bytes] = deque()
 
     def ask(self, name: bytes, address: str) -> None:
-        """Find out whether nobody listens at "tcp://HOST:PORT" any more; take_gone() tells."""
+        """Probe "tcp://HOST:PORT". If the port is closed, take_dead() returns the name."""
         threading.Thread(
             target=self._ask, args=(name, address), name="zray-probe", daemon=True
         ).start()
@@ -39,28 +38,22 @@ class Prober:
             self._wake()
 
     def take_gone(self) -> list[bytes]:
-        """Return the names of those who were found to be gone since the last call."""
-        gone = []
+        """Return the names whose ports were found closed since the last call."""
+        dead = []
         while self._gone:
-            gone.append(self._gone.popleft())
-        return gone
+            dead.append(self._gone.popleft())
+        return dead
 
 
 def is_gone(address: str) -> bool:
-    """Return whether a port is certainly not listened to; False where that can't be known.
-
-    Blocks for up to two seconds.
-
-    Args:
-        address: "tcp://HOST:PORT", IPv6 in brackets.
-    """
+    """Return whether "tcp://HOST:PORT" is certainly closed. Blocks for up to two seconds."""
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     try:
         with socket.create_connection((host.strip("[]"), int(port)), _TIMEOUT_S) as probe:
-            # Whoever speaks ZMTP greets first. One that was about to die hangs up instead, and so
-            # does what stands before a port that nobody listens at.
+            # A ZMTP listener sends its greeting first. A dying process closes the connection
+            # instead, and so does a proxy in front of a closed port.
             return not probe.recv(1)
     except (ConnectionRefusedError, ConnectionResetError):
         return True
     except OSError:
-        return False  # No way there, or no answer in time.
+        return False  # The host is unreachable or did not reply in time.

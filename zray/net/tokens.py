@@ -1,38 +1,38 @@
-"""Who may speak to a process of a node: only processes that the node has welcomed.
+"""The tokens that authenticate the processes of a node to each other.
 
-What    The node draws a secret at its start and hands it to each process with WELCOME. A token is
-        the keyed hash of a process id: READY of an edge carries it, and it is part of the routing
-        id that a mailbox shows. Looked at once a connection on edges; a mailbox compares ids.
-Never   leaves the processes of one node, or a file.
+The node generates a secret when it starts and gives it to each process in WELCOME. A token is the
+keyed hash of a process id. It is sent in the READY command of a direct channel, and is part of the
+routing id on the node's ZeroMQ sockets. A program that merely finds a socket's path therefore
+cannot send a process results to unpickle. The secret never leaves the node's processes and is never
+written to a file.
 """
 
 from __future__ import annotations
 
 SECRET_BYTES = 32
 TOKEN_BYTES = 64
-"""Of a token: 32 bytes in hex, so that any ZeroMQ socket can show it as text."""
+"""A token is 32 bytes in hex, so that any ZeroMQ socket can present it as text."""
 
 
 def token(secret: bytes, process: bytes) -> bytes:
-    """Return what proves that a process knows the secret of its node."""
-    import hashlib  # 3 ms, which importing zray need not wait for.
+    """Return the token that proves that a process knows its node's secret."""
+    import hashlib  # Importing it takes 3 ms, so defer it.
 
     digest = hashlib.blake2b(process, key=secret, digest_size=TOKEN_BYTES // 2)
     return digest.hexdigest().encode()
 
 
-def is_token(secret: bytes, process: bytes, shown: bytes) -> bool:
-    """Return whether somebody who says it is this process may be believed."""
-    return is_same(token(secret, process), shown)
+def is_token(secret: bytes, process: bytes, presented: bytes) -> bool:
+    """Return whether a presented token is valid for this process id."""
+    return is_same(token(secret, process), presented)
 
 
-def is_same(expected: bytes, shown: bytes) -> bool:
-    """Compare in a time that tells nothing of the bytes."""
+def is_same(expected: bytes, presented: bytes) -> bool:
     import hmac
 
-    return hmac.compare_digest(expected, shown)
+    return hmac.compare_digest(expected, presented)
 
 
 def routing_id(secret: bytes, process: bytes) -> bytes:
-    """Return the id that a process's mailbox sockets show: nobody else can claim it."""
+    """Return a process's unforgeable routing id."""
     return process + token(secret, process)

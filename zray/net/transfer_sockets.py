@@ -1,10 +1,9 @@
-"""The bulk port of a node: chunks of objects to and from other nodes.
+"""The bulk port of a node, which carries chunks of objects to and from other nodes.
 
-What    A context of its own, so that chunks never stand before a control message; one guarded port
-        that only receives, one send-only DEALER for each other node. Bytes go out of shared memory
-        and into it: what is sent is not copied in this process, what is received is copied once,
-        out of ZeroMQ's buffer, without the GIL.
-Never   blocks in send, or decides what is sent: credits do.
+The port has its own ZeroMQ context, so that chunks never delay a control message. It consists of a
+receive-only ROUTER and a send-only DEALER for each other node. Chunks are sent from shared memory
+without a copy, and are received with one copy from ZeroMQ's buffer, without the GIL. Sending never
+blocks; credit-based flow control in the layer above bounds the queues.
 """
 
 from __future__ import annotations
@@ -36,27 +35,27 @@ _SNDMORE = 2
 _DONTWAIT = 1
 
 _MESSAGE_BYTES_MAX = 16 * CHUNK_BYTES
-"""The longest frames are chunks, and what a partial holder of a terabyte has."""
+"""The largest frames are chunks, and the list of available chunks of a terabyte object."""
 
 _QUEUED_MESSAGES_MAX = 64
-"""Messages of one node that wait here; beyond it TCP holds the node back."""
+"""The messages queued per node before TCP applies backpressure."""
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _HEAP_KEPT_BYTES = 16 * CHUNK_BYTES
-"""Two windows (WINDOW_BYTES of brokers/transfer/pull_manager.py): two sources at a time."""
+"""Two transfer windows (brokers/transfer/pull_manager.py), for two concurrent sources."""
 
 _TOKEN_BYTES = 8
 _RECONNECT_MS = 50
 _RECONNECT_MS_MAX = 2_000
 _HAND_OVER_MS = 2_000
-"""What a socket has taken may take so long to leave, when another one takes its place."""
+"""The time that a replaced socket gets to send its queued messages."""
 
 Socket = zmq.Socket[bytes]
 
 
 @define
 class _Outbound:
-    """The way to one node, and with which keys it was dialled."""
+    """The socket to one node, and the keys with which it was connected."""
 
     socket: Socket
     endpoint: str
@@ -67,31 +66,24 @@ class _Outbound:
 
 @define
 class _Inbound:
-    """One connection; ``caller`` is None where its messages are dropped."""
+    """An inbound connection. Its messages are dropped if ``peer_info`` is None."""
 
     connection: Connection
     caller: Caller | None
 
 
 class BulkLink:
-    """The sockets of one node's bulk port. Made in any thread, then used by one alone.
+    """The sockets of a node's bulk port. Any thread may create them, but only one may use them.
 
     Args:
-        own: this node's name at its peers: 1 to 64 bytes, another one after each restart.
-        keys: the members; None only on loopback.
-        host: IP address to bind, or "localhost".
-        port: 0: one that is free.
-        connections_max: TCP connections open at a time.
-        role: whose key to show.
+        own_name: this node's name, 1 to 64 bytes, which must change with each restart.
 
-    Raises:
-        OSError: the port is taken, or the address is not of this machine.
-        SecurityError: others than this machine could reach it without keys.
+    The other arguments and the errors are those of CurveRouter.
     """
 
     def __init__(
         self,
-        own: bytes,
+        own_name: bytes,
         keys: ClusterKeys | None = None,
         *,
         host: str = "127.0.0.1",
@@ -99,7 +91,7 @@ class BulkLink:
         connections_max: int = CONNECTIONS_MAX,
         role: Role = Role.NODE,
     ) -> None:
-        self._own = own
+        self._own = own_name
         self._keys = keys
         self._role = role
         _keep_heap()
@@ -107,9 +99,9 @@ class BulkLink:
         self._outbound: dict[bytes, _Outbound] = {}
         self._inbound: dict[bytes, _Inbound] = {}
         self._members: dict[bytes, str] = {}
-        """Whose key has to be shown by who says that it is this node."""
+        """The member whose key each node must present, by node name."""
         self._given_up: set[bytes] = set()
-        """Nodes that did not let us in: libzmq dials no more, and takes nothing for them."""
+        """The nodes that rejected the handshake. libzmq neither reconnects nor queues for them."""
         self._watches: dict[int, weakref.ref[memoryview]] = {}
         self._drained = True
         try:
@@ -132,20 +124,19 @@ class BulkLink:
         self.port = self._port.port
         self.endpoint = self._port.address(None)
         self.descriptors = self._port.descriptors
-        """To be polled for reading, edge-triggered: receive() until it is None."""
+        """Edge-triggered descriptors: when one is readable, call receive() until it returns None.
+        """
 
     # -- peers -----------------------------------------------------------------------------------
 
     def connect(self, peer: bytes, endpoint: str, server_key: bytes = b"") -> None:
-        """Open the way to a node; a second call for the same node does nothing.
+        """Connect to a node. The call is idempotent.
 
         Args:
-            peer: its name.
-            endpoint: where it is bound.
-            server_key: a public key (Z85) of it: it may show any of the same member, and nobody
-                else is believed to be this node.
+            server_key: one of the node's public keys (Z85). The node may present any key of the
+                same member, and no other member may use its name.
 
-        Raises SecurityError where no key of that member counts any more.
+        Raises SecurityError if that member has no valid key.
         """
         if peer in self._outbound:
             return
@@ -153,7 +144,7 @@ class BulkLink:
         self._port.expect(peer, server_key)
         self._outbound[peer] = self._dial(endpoint, server_key)
 
-    def _dial(self, endpoint: str, known_by: bytes) -> _Outbound:
+    def _dial(self, endpoint: str, known_key: bytes) -> _Outbound:
         socket = self._context.socket(zmq.DEALER)
         socket.set_hwm(0)
         socket.setsockopt(zmq.LINGER, 0)
@@ -163,22 +154,21 @@ class BulkLink:
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, _RECONNECT_MS_MAX)
         keep_alive(socket)
         announce(socket, self._own, os.urandom(_TOKEN_BYTES))
-        made = _Outbound(socket, endpoint, known_by, b"", b"")
+        outbound = _Outbound(socket, endpoint, known_key, b"", b"")
         if self._keys is not None:
             pair = self._keys.pair(self._role)
-            # The member may have changed its key since, and shows one of those that count.
-            made.expects = next(iter(self._keys.server_keys([known_by])), known_by)
-            made.shows = pair.public
-            secure_client(socket, pair, made.expects)
+            # The member may have rotated its key, so expect one that is valid now.
+            outbound.expects = next(iter(self._keys.server_keys([known_key])), known_key)
+            outbound.shows = pair.public
+            secure_client(socket, pair, outbound.expects)
         socket.connect(endpoint)
-        return made
+        return outbound
 
     def knows(self, peer: bytes) -> bool:
-        """Return whether there is a way to this node."""
         return peer in self._outbound
 
     def disconnect(self, peer: bytes) -> None:
-        """Close the way to a node: chunks that were queued for it are let go of."""
+        """Close the socket to a node, and release the chunks queued for it."""
         self._members.pop(peer, None)
         outbound = self._outbound.pop(peer, None)
         if outbound is not None:
@@ -187,7 +177,7 @@ class BulkLink:
     # -- sending ---------------------------------------------------------------------------------
 
     def send(self, peer: bytes, header: bytes) -> None:
-        """Send one frame; dropped where there is no way to the node, or it does not let us in."""
+        """Send one frame. It is dropped if the node is not connected or has rejected this one."""
         outbound = self._outbound.get(peer)
         if outbound is not None:
             try:
@@ -198,18 +188,16 @@ class BulkLink:
     def send_chunk(
         self, peer: bytes, header: bytes, view: memoryview, on_released: Callable[[], Any]
     ) -> None:
-        """Send two frames, the second straight out of ``view``.
+        """Send a header and a chunk, without copying the chunk.
 
         Args:
-            peer: the node.
-            header: the first frame.
-            view: the bytes, of which the caller keeps no reference: they may change only after
-                on_released.
-            on_released: called once, when ZeroMQ does not read the bytes any more, because they
-                were sent, or could not be. It runs in any thread and must not take a lock.
+            view: the chunk. The caller must not keep a reference to the view, or modify its bytes
+                before on_released is called.
+            on_released: called once when ZeroMQ no longer needs the bytes, whether or not they were
+                sent. It may run in any thread and must not take a lock.
         """
-        # The view itself tells: pyzmq keeps it until libzmq has called back, from a thread that
-        # does this for all contexts; a MessageTracker would cost 9 us and has to be asked.
+        # A weak reference detects the release: pyzmq holds the view until libzmq calls back, from a
+        # thread shared by all contexts. A MessageTracker would cost 9 us and need polling.
         key = id(view)
         watches = self._watches
 
@@ -229,11 +217,10 @@ class BulkLink:
     # -- receiving -------------------------------------------------------------------------------
 
     def receive(self) -> tuple[bytes, bytes, bool] | None:
-        """Return (node, first frame, whether a second follows), or None where there is nothing.
+        """Serve handshakes, and return (node, header, whether a chunk follows) or None.
 
-        The node is b"" where it is nobody that connect() has named, or shows another's key.
-        A second frame has to be read by receive_into() or skip() before the next call. Also
-        answers handshakes.
+        The node is b"" if connect() has not named the sender, or if it presented another member's
+        key. The caller must consume a chunk with receive_into() or skip() before the next call.
         """
         router = self._router
         while True:
@@ -241,7 +228,7 @@ class BulkLink:
                 routing_id = _recv(router, _DONTWAIT)
             except zmq.Again:
                 if self._port.serve():
-                    continue  # A connection that ended has put its last messages here before.
+                    continue  # A closed connection queues its last messages before its event.
                 self._drained = True
                 while self._port.ended:
                     self._inbound.pop(self._port.ended.popleft(), None)
@@ -254,18 +241,18 @@ class BulkLink:
                 self._inbound[routing_id] = inbound
             inbound.connection.messages += 1
             if not len(frame) and not frame.more:
-                continue  # The empty one is how a connection begins.
+                continue  # An empty message only opens a connection.
             return self._node_behind(inbound.caller), frame.bytes, bool(frame.more)
 
-    def _node_behind(self, caller: Caller | None) -> bytes:
-        if caller is None or self._members.get(caller.peer) != caller.member:
+    def _node_behind(self, peer_info: Caller | None) -> bytes:
+        if peer_info is None or self._members.get(peer_info.peer) != peer_info.member:
             return b""
-        return caller.peer
+        return peer_info.peer
 
     def receive_into(self, view: memoryview) -> int:
-        """Read the second frame into ``view``; returns its length, which may be another.
+        """Read the chunk into ``view``, and return its actual length, or -1 if more frames follow.
 
-        A longer frame fills the view and the rest of it is thrown away.
+        A chunk that is longer than the view is truncated.
         """
         nbytes = int(_recv_into(self._router, view))
         if self._router.getsockopt(zmq.RCVMORE):
@@ -274,21 +261,21 @@ class BulkLink:
         return nbytes
 
     def skip(self) -> None:
-        """Throw away what is left of the message."""
+        """Discard the rest of the message."""
         while _recv(self._router, 0, False).more:
             continue
 
-    # -- some times a second ---------------------------------------------------------------------
+    # -- periodic work ---------------------------------------------------------------------------
 
     @property
     def has_connections(self) -> bool:
-        """Whether sweep() has anything to look at; may be asked from any thread."""
+        """Whether tick() has any connection to check (any thread)."""
         return bool(self._outbound) or len(self._port) > 0
 
     def sweep(self) -> None:
-        """Cut who has no right or no end, and change to new keys; nothing under way is lost.
+        """Enforce the traffic limits, and switch to new keys without losing queued messages.
 
-        Raises SecurityError where the folder of keys has become unusable: nobody new is let in.
+        Raises SecurityError if the key directory has become unusable; new peers are then rejected.
         """
         for routing_id in self._port.sweep(drained=self._drained):
             inbound = self._inbound.get(routing_id)
@@ -306,7 +293,7 @@ class BulkLink:
         self._given_up.clear()
 
     def _has_other_keys(self, outbound: _Outbound) -> bool:
-        """Return whether a way was dialled with keys that are out of use by now."""
+        """Return whether a socket was connected with keys that are no longer in use."""
         keys = self._keys
         return keys is not None and (
             outbound.shows != keys.pair(self._role).public or keys.role_of(outbound.expects) is None
@@ -314,27 +301,27 @@ class BulkLink:
 
     @property
     def refused(self) -> dict[str, int]:
-        """Connections and handshakes refused so far, by reason; may be asked from any thread."""
+        """The number of rejected connections and handshakes, by reason (any thread)."""
         return dict(self._port.refused)
 
-    # -- the end ---------------------------------------------------------------------------------
+    # -- shutdown --------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close everything, in the thread that used it; what is queued is let go of."""
+        """Close all sockets and release the queued chunks. Call it in the thread that used them."""
         for peer in list(self._outbound):
             self.disconnect(peer)
         self._port.close()
-        with contextlib.suppress(zmq.ZMQError):  # Interrupted: the sockets are closed anyway.
+        with contextlib.suppress(zmq.ZMQError):  # It was interrupted, but the sockets are closed.
             self._context.term()
 
 
 def _keep_heap() -> None:
-    """Let malloc keep what a window of chunks takes, in this whole process.
+    """Make malloc retain enough freed memory for a window of chunks, in the whole process.
 
-    By itself glibc gives the memory of received frames back whenever a few are free and faults it
-    in again for the next ones, which was measured to be half of the time of a transfer.
+    By default glibc returns the memory of received frames to the kernel and faults it in again for
+    the next ones, which was measured to take half of a transfer's time.
     """
     mallopt = getattr(libc(), "mallopt", None)
-    if mallopt is not None:  # Other C libraries keep it anyway, or can't be told.
+    if mallopt is not None:  # Other C libraries retain it anyway, or have no such setting.
         mallopt(_M_TRIM_THRESHOLD, _HEAP_KEPT_BYTES)
         mallopt(_M_MMAP_THRESHOLD, 2 * CHUNK_BYTES)

@@ -1,9 +1,8 @@
-"""Unix streams between a process and its node: framed messages, descriptors, EOF.
+"""Unix streams between a process and its node, with a 4-byte length before each message.
 
-What    Channel frames messages with a 4-byte length. Bytes that the kernel accepted reach the
-        node even if the sender is killed in the next instruction, descriptors can ride along,
-        and EOF tells of a death within a millisecond: three things ZeroMQ's pipes don't do.
-Never   reads a message's fields.
+These streams offer three things that ZeroMQ does not: bytes that the kernel has accepted reach the
+node even if the sender is killed at once, descriptors can be passed, and EOF reports a death within
+a millisecond.
 """
 
 import array
@@ -24,46 +23,45 @@ from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 
 _LENGTH = struct.Struct("<I")
 _DRAIN_BYTES_MAX = 64 << 20
-"""Read in one go: far more than a socket's buffer holds, so that what was sent before another
-message is in it, and an end all the same for a peer that writes as fast as we read."""
+"""The limit for one drain(). It far exceeds a socket's buffer, so all earlier messages are read,
+yet it ends the loop if the peer writes as fast as this process reads."""
 _DESCRIPTORS_MAX = 8
 _first = itemgetter(0)
 _stream_of = partial(socket.SocketType, socket.AF_UNIX, socket.SOCK_STREAM, 0)
 _CLOSE_ON_EXEC = getattr(socket, "MSG_CMSG_CLOEXEC", 0)
-"""What a program starts must not keep the store's memory by a descriptor that came to us."""
+"""A subprocess must not keep the store's memory alive by inheriting a received descriptor."""
 
 
 class Channel:
-    """One end of a stream. Blocking or not is the socket's own setting.
+    """One end of a stream. The socket's own setting decides whether it blocks.
 
     Args:
         sock: a connected unix stream socket.
-        takes_descriptors: keep those that arrive in ``descriptors``; False closes them at once,
-            because a peer could fill our table with them.
+        takes_descriptors: whether to keep received descriptors in ``descriptors``. Otherwise they
+            are closed, so that a peer cannot fill the descriptor table.
     """
 
     def __init__(self, sock: socket.socket, *, takes_descriptors: bool = True) -> None:
         self.socket = sock
         self.descriptors: deque[int] = deque()
         self.message_bytes_max = CHANNEL_MESSAGE_BYTES_MAX
-        """A longer length prefix is a broken peer."""
+        """A larger length prefix is a protocol error."""
         self._takes_descriptors = takes_descriptors
         self._inbound = bytearray()
         self._outbound = bytearray()
 
     def fileno(self) -> int:
-        """Return the descriptor to poll."""
         return self.socket.fileno()
 
     @property
     def peer_pid(self) -> int:
-        """The process that has connected, by the kernel's word; 0 where it says nothing."""
+        """The peer's pid according to the kernel, or 0 if it is unknown."""
         return peer_credentials(self.socket).pid
 
     def send(self, message: bytes, descriptors: tuple[int, ...] = ()) -> None:
-        """Send all of one message, blocking while the kernel's buffer is full.
+        """Send a message, blocking while the kernel's buffer is full.
 
-        Raises OSError (BrokenPipeError, ConnectionResetError) where the peer is gone.
+        Raises BrokenPipeError or ConnectionResetError if the peer has closed the stream.
         """
         data = _LENGTH.pack(len(message)) + message
         if descriptors:
@@ -72,13 +70,13 @@ class Channel:
         self._send_whole(data)
 
     def _send_whole(self, data: bytes) -> None:
-        """Do as sendall() does, which can't be tried again: it does not say how much has left."""
+        """Work like sendall(), which cannot be retried because it does not report its progress."""
         rest = memoryview(data)
         while rest:
             rest = rest[patiently(partial(self.socket.send, rest)) :]
 
     def receive(self) -> bytes | None:
-        """Block for one message; None at EOF."""
+        """Wait for a message. Return None at EOF."""
         while True:
             message = self._next()
             if message is not None:
@@ -87,64 +85,63 @@ class Channel:
                 return None
 
     def queue(self, message: bytes, descriptors: tuple[int, ...] = ()) -> None:
-        """Send without ever blocking: what the kernel does not take is kept for flush()."""
+        """Send without blocking. flush() sends the bytes that the kernel does not accept."""
         data = _LENGTH.pack(len(message)) + message
         if descriptors and not self._outbound:
             try:
                 sent = patiently(partial(socket.send_fds, self.socket, [data], list(descriptors)))
             except (BrokenPipeError, ConnectionResetError):
-                return  # Its EOF arrives on the reading side.
+                return  # The reading side will see the EOF.
             self._outbound += data[sent:]
             return
         self._outbound += data
         self.flush()
 
     def flush(self) -> bool:
-        """Send what is kept; True when nothing is left. A dead peer's bytes are dropped."""
+        """Write the buffer, or drop it if the peer is dead. Return whether it is empty."""
         while self._outbound:
             try:
                 sent = self.socket.send(self._outbound)
             except OSError as error:
                 if is_for_now(error):
                     return False
-                self._outbound.clear()  # Its EOF arrives on the reading side.
+                self._outbound.clear()  # The reading side will see the EOF.
                 return True
             del self._outbound[:sent]
         return True
 
     @property
     def inbound_bytes(self) -> int:
-        """Bytes of a message that is not complete."""
+        """The number of received bytes that have not been returned as messages."""
         return len(self._inbound)
 
     @property
     def outbound_bytes(self) -> int:
-        """Bytes kept because the peer does not read."""
+        """The number of bytes buffered because the peer does not read."""
         return len(self._outbound)
 
     def drain(self, messages_max: int = 1 << 30) -> tuple[list[bytes], bool]:
-        """Read all there is without blocking: (messages, whether the peer is still there).
+        """Read without blocking. Return the messages, and whether the stream is still open.
 
-        Beyond messages_max they stay here, and the descriptor does not tell of them.
-
-        Raises RemoteProtocolError where a message is longer than message_bytes_max.
+        Messages beyond messages_max stay buffered, and the descriptor does not signal them. Raises
+        RemoteProtocolError if a message is larger than message_bytes_max.
         """
         alive = True
-        left = min(_DRAIN_BYTES_MAX, self.message_bytes_max)
+        budget = min(_DRAIN_BYTES_MAX, self.message_bytes_max)
         discards = not self._takes_descriptors
         try:
-            while left > 0:
+            while budget > 0:
                 data = self.socket.recv(READ_BYTES) if discards else self._receive()
                 if 4 <= len(data) < READ_BYTES and not self._inbound:
                     (length,) = _LENGTH.unpack_from(data)
                     if len(data) == length + 4 <= self.message_bytes_max:
-                        return [data[4:]], True  # One message, as mostly: nothing to put together.
+                        return [data[4:]], True  # The common case of one message needs no buffer.
                 self._inbound += data
                 if not data:
                     alive = False
                 if len(data) < READ_BYTES:
                     break
-                left -= len(data)
+                budget -= len(data)
         except OSError as error:
             alive = is_for_now(error)
         messages: list[bytes] = []
@@ -159,7 +156,7 @@ class Channel:
 
     def _receive(self) -> bytes:
         if not self._takes_descriptors:
-            return self.socket.recv(READ_BYTES)  # The kernel closes what comes along.
+            return self.socket.recv(READ_BYTES)  # The kernel closes any passed descriptors.
         data, ancillary, _flags, _address = self.socket.recvmsg(
             READ_BYTES, socket.CMSG_SPACE(_DESCRIPTORS_MAX * 4), _CLOSE_ON_EXEC
         )
@@ -177,8 +174,8 @@ class Channel:
         (length,) = _LENGTH.unpack_from(inbound)
         if length > self.message_bytes_max:
             raise RemoteProtocolError(
-                f"a message of {length} bytes on a lifeline, where"
-                f" {self.message_bytes_max} are the most"
+                f"a message of {length} bytes on a unix stream exceeds the limit of"
+                f" {self.message_bytes_max}"
             )
         if len(inbound) < 4 + length:
             return None
@@ -187,16 +184,15 @@ class Channel:
         return message
 
     def close(self) -> None:
-        """Close the socket and any descriptor nobody took."""
         self.socket.close()
         while self.descriptors:
             os.close(self.descriptors.popleft())
 
 
 def connect(path: str) -> Channel:
-    """Connect to a node's unix stream path, blocking."""
+    """Open a blocking stream to a unix socket."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    sock.settimeout(None)  # Whatever socket.setdefaulttimeout() says: silence is no death.
+    sock.settimeout(None)  # Override socket.setdefaulttimeout(): a silent node is not a dead one.
     try:
         sock.connect(path)
     except OSError:
@@ -206,11 +202,12 @@ def connect(path: str) -> Channel:
 
 
 class Listener:
-    """A node's listening socket, which survives the lack of descriptors.
+    """A listening unix socket that survives descriptor exhaustion.
 
     Args:
-        path: of the unix socket, bound here; a file that is in the way is removed.
-        descriptors_left: connections are refused that would leave this process fewer than that.
+        path: the path to bind. An existing file is removed.
+        descriptor_reserve: the listener refuses connections that would leave fewer free
+            descriptors.
     """
 
     def __init__(self, path: str, *, descriptors_left: int = 0) -> None:
@@ -225,28 +222,24 @@ class Listener:
             raise
         self.socket.listen(1024)
         self.socket.setblocking(False)
-        # Given up for a moment when there is no descriptor left: without it a connection could
-        # not even be refused, and the poll would spin on it for ever.
+        # This descriptor is released briefly when none is free. Without it a connection could not
+        # even be refused, and the poll would spin on it forever.
         self._reserve = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
         self.refused = 0
-        """Connections closed because this process had no descriptor for them."""
+        """The number of connections closed for lack of a descriptor."""
         self.accepted: deque[socket.SocketType] = deque()
-        """By take(): whoever is cut off finds them here."""
+        """The sockets from accept_atomically(), where an interrupted caller finds them again."""
 
     def fileno(self) -> int:
-        """Return the descriptor to poll."""
         return self.socket.fileno()
 
     def accept(self) -> Channel | None:
-        """Accept one process of the same user, None where nobody waits."""
+        """Accept a process of the same user, or return None if no connection is pending."""
         sock = self.accept_socket()
         return None if sock is None else Channel(sock, takes_descriptors=False)
 
     def accept_socket(self) -> socket.socket | None:
-        """Accept as accept() does, and return the bare socket, which does not block.
-
-        A process of another user is refused here, by the kernel's word for who it is.
-        """
+        """Accept a connection like accept(), but return the bare non-blocking socket."""
         while True:
             try:
                 sock, _address = self.socket.accept()
@@ -268,16 +261,15 @@ class Listener:
             sock.close()
 
     def take(self) -> bool:
-        """Accept a process of the same user into ``accepted``; False where nobody waits.
+        """Accept a process of the same user into ``accepted``. Return False if none is pending.
 
-        The connection is there in the step that takes it from the kernel: an exception from outside
-        would else close it, and with it what its peer has said.
-
-        Raises OSError where this process has no room for it: it waits, with what its peer says.
+        The socket is accepted and stored in one atomic step. Otherwise an asynchronous exception
+        could close it and lose the peer's messages. Raises OSError if this process lacks resources;
+        the connection and its data then stay in the kernel.
         """
         while not self.accepted:
             try:
-                # What accept() of Python does first: a descriptor and an address.
+                # This is the C part of socket.accept(). It returns a descriptor and an address.
                 accept = self.socket._accept  # type: ignore[attr-defined]
                 numbers = map(_first, map(call, (accept,)))
                 self.accepted.extend(map(_stream_of, numbers))
@@ -289,7 +281,7 @@ class Listener:
         return True
 
     def _refuse_one(self) -> bool:
-        """Close the connection that waits first; False where not even that is possible."""
+        """Accept and close the first pending connection. Return False if even that fails."""
         if self._reserve >= 0:
             os.close(self._reserve)
             self._reserve = -1
@@ -300,13 +292,12 @@ class Listener:
             refused = True
         except OSError:
             refused = False
-        # Another thread may have been quicker, to open a file of its own: the next one, then.
+        # Another thread may have taken the descriptor. The next call then tries again.
         with contextlib.suppress(OSError):
             self._reserve = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
         return refused
 
     def close(self) -> None:
-        """Stop listening."""
         self.socket.close()
         if self._reserve >= 0:
             os.close(self._reserve)
@@ -314,5 +305,5 @@ class Listener:
 
 
 def same_user(sock: socket.SocketType) -> bool:
-    """Return whether the peer of a unix stream is this user or root, by the kernel's word."""
+    """Return whether the peer's credentials are those of this user or root."""
     return peer_credentials(sock).uid in (os.getuid(), 0)

@@ -1,8 +1,4 @@
-"""Which releases a node runs on: what two nodes have to agree about.
-
-What    installed(): zray, Python, and the packages whose bytes go from one node to another.
-Never   imports a package to learn its version.
-"""
+"""The versions of zray, Python and the packages whose data nodes exchange."""
 
 from __future__ import annotations
 
@@ -18,10 +14,10 @@ _PACKAGES = ("cloudpickle", "msgpack", "numpy")
 
 @cache
 def installed() -> dict[str, str]:
-    """Return versions by name; "" of what is not installed."""
-    from importlib import metadata  # It costs a node that nobody asks a hundredth of a second.
+    """Return the versions by name, without importing the packages; "" if one is missing."""
+    from importlib import metadata  # Importing it takes 10 ms, so defer it.
 
-    found = {
+    versions = {
         "zray": VERSION,
         "python": platform.python_version(),
         "pyzmq": zmq.__version__,
@@ -29,7 +25,7 @@ def installed() -> dict[str, str]:
     }
     for name in _PACKAGES:
         try:
-            found[name] = metadata.version(name)
+            versions[name] = metadata.version(name)
         except metadata.PackageNotFoundError:
-            found[name] = ""
-    return found
+            versions[name] = ""
+    return versions

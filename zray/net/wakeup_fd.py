@@ -1,8 +1,4 @@
-"""Wake a poll from another thread.
-
-What    One descriptor that becomes readable: an eventfd, or a pipe where there is none.
-Never   carries data, or writes to a number that was closed: it may be another's file by then.
-"""
+"""Wakes a poll from another thread, through an eventfd or, failing that, a pipe."""
 
 from __future__ import annotations
 
@@ -10,7 +6,10 @@ import os
 
 
 class _End:
-    """A descriptor that is open as long as somebody uses it, by name or in a call."""
+    """A descriptor that stays open while it is referenced.
+
+    A concurrent set() thus never writes to a closed number, which another file may have reused.
+    """
 
     __slots__ = ("number",)
 
@@ -22,7 +21,7 @@ class _End:
 
 
 class Wake:
-    """A flag that a poll can wait for. set() costs 0.7 us and is safe from any thread."""
+    """A flag that a poll can wait for. set() takes 0.7 us and is thread-safe."""
 
     __slots__ = ("_read", "_write")
 
@@ -38,22 +37,20 @@ class Wake:
             self._read, self._write = _End(read), _End(write)
 
     def fileno(self) -> int:
-        """Return the descriptor to poll for reading, -1 where it is closed."""
+        """Return the descriptor to poll for reading, or -1 after close()."""
         end = self._read
         return -1 if end is None else end.number
 
     def set(self) -> None:
-        """Make the descriptor readable."""
         end = self._write
         if end is None:
             return
         try:
             os.write(end.number, b"\1\0\0\0\0\0\0\0")
         except BlockingIOError:
-            return  # Full means set.
+            return  # A full descriptor is already readable.
 
     def clear(self) -> None:
-        """Make it unreadable until the next set()."""
         end = self._read
         if end is None:
             return
@@ -63,5 +60,5 @@ class Wake:
             return
 
     def close(self) -> None:
-        """Give the descriptors back; set() does nothing from here on."""
+        """Release the descriptors. Later calls of set() do nothing."""
         self._read = self._write = None

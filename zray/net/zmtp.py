@@ -1,9 +1,4 @@
-"""ZeroMQ's wire format on a stream: ZMTP 3.1 with the NULL mechanism.
-
-What    Frames and messages as bytes, the greeting and the READY of a DEALER, and what a READY says.
-Never   reads or writes a socket.
-Spec    RFC 37/ZMTP: greeting, READY, message frames.
-"""
+"""Encodes and decodes ZeroMQ's wire format: ZMTP 3.1 (RFC 37) with the NULL mechanism."""
 
 from __future__ import annotations
 
@@ -16,29 +11,27 @@ GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + byt
 MORE, LONG, COMMAND = 1, 2, 4
 LENGTH = struct.Struct(">Q")
 Message = tuple[bytes, bytes, list[bytes]]
-"""Who has sent it, its header, its payloads."""
+"""(sender, header, payloads)."""
 
 
 LAST_SHORT = tuple(bytes((0, length)) for length in range(256))
-"""What stands before a short frame, by its length, where the message ends with it."""
+"""The prefixes of short final frames, indexed by length."""
 MORE_SHORT = tuple(bytes((MORE, length)) for length in range(256))
-"""The same where another frame follows."""
+"""The prefixes of short frames that another frame follows, indexed by length."""
 
 
 def prefix(flags: int, length: int) -> bytes:
-    """Return what stands before a frame of this length on the wire."""
+    """Return the wire prefix of a frame of this length."""
     if length < 256:
         return bytes((flags, length))
     return bytes((flags | LONG,)) + LENGTH.pack(length)
 
 
 def frame(flags: int, body: bytes) -> bytes:
-    """Return one frame as it is on the wire."""
     return prefix(flags, len(body)) + body
 
 
 def message_frames(header: bytes, payloads: Sequence[bytes]) -> bytes:
-    """Return a message with payloads as it is on the wire."""
     if len(payloads) == 1 and len(header) < 256 and len(payloads[0]) < 256:
         (payload,) = payloads
         return MORE_SHORT[len(header)] + header + LAST_SHORT[len(payload)] + payload
@@ -49,8 +42,8 @@ def message_frames(header: bytes, payloads: Sequence[bytes]) -> bytes:
     return b"".join(parts)
 
 
-def ready(identity: bytes, token: bytes) -> bytes:
-    """Return the greeting and the READY command of a DEALER with this identity."""
+def ready(routing_id: bytes, token: bytes) -> bytes:
+    """Return the greeting and the READY command of a DEALER."""
 
     def item(name: bytes, value: bytes) -> bytes:
         return bytes((len(name),)) + name + struct.pack(">I", len(value)) + value
@@ -59,7 +52,7 @@ def ready(identity: bytes, token: bytes) -> bytes:
         (
             b"\x05READY",
             item(b"Socket-Type", b"DEALER"),
-            item(b"Identity", identity),
+            item(b"Identity", routing_id),
             item(b"X-Token", token),
         )
     )
@@ -67,12 +60,12 @@ def ready(identity: bytes, token: bytes) -> bytes:
 
 
 def properties_of(command: bytes) -> dict[bytes, bytes]:
-    """Return the properties of a READY command, names in lower case.
+    """Return a READY command's properties, with lower-case names.
 
-    Raises RemoteProtocolError where it is anything else.
+    Raises RemoteProtocolError if the command is not READY.
     """
     if command[:6] != b"\x05READY":
-        raise RemoteProtocolError("an edge that does not begin with READY")
+        raise RemoteProtocolError("a direct channel does not begin with READY")
     properties: dict[bytes, bytes] = {}
     at = 6
     while at < len(command):

@@ -1,14 +1,11 @@
 """The options of tasks, actors and methods.
 
-What    One table names each option; the records made of it are what .remote() goes by.
-Never   asks a node: what could run nowhere is judged with what the caller hands in.
-
-    table.py        every option, and the records of tasks, actors and methods
-    validators.py       what the values may be: a function for each kind of value
-    runtime_env.py  the parts of a runtime_env
-    placement.py    the values of the options that say where
-    timeout.py      the one check of every timeout that users give
-    feasibility.py  whether any node could ever run what asks for so much
+feasibility.py  Decides whether any node could ever satisfy a resource request.
+placement.py    Validates and encodes the placement options.
+runtime_env.py  Validates and normalizes a runtime_env.
+table.py        The table of all options, and the records built from it.
+timeout.py      Validates the timeouts that users pass.
+validators.py   The validators for option values.
 """
 
 from typing import Any
@@ -17,7 +14,7 @@ _RECORDS = frozenset(("ActorOptions", "MethodOptions", "TaskOptions"))
 
 
 def __getattr__(name: str) -> Any:
-    """Return a record of options: stored code, of whatever release, may name it by this package."""
+    """Return an options record, because stored pickles may refer to it through this package."""
     if name not in _RECORDS:
         raise AttributeError(f"module 'zray.options' has no attribute {name!r}")
     from zray.options import table

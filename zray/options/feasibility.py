@@ -1,7 +1,6 @@
-"""Whether anything could ever run what asks for so much, and what to say where nothing could.
+"""Decides whether any node could ever satisfy a resource request.
 
-What    Compares a request with what a node or a bundle has in all, busy or not.
-Never   looks at what is free: what could run later waits.
+Requests are compared with total resources. A request that only exceeds the free resources waits.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ Units = Mapping[str, int]
 
 
 def is_feasible(request: Units, nodes: Sequence[Units]) -> bool:
-    """Return whether one of the nodes has all of the request; amounts in units."""
+    """Return whether any node's totals cover the request. Amounts are in units."""
     for total in nodes:
         for name, units in request.items():
             if units > total.get(name, 0):
@@ -26,33 +25,32 @@ def is_feasible(request: Units, nodes: Sequence[Units]) -> bool:
 
 
 def infeasible(
-    request: Units, total: Units, asker: str, *, actor: bool
+    request: Units, total: Units, requester: str, *, actor: bool
 ) -> errors.UnschedulableError | None:
-    """Return the error for a request that a node which stays alone can't meet, None where it can.
+    """Return the error for a request that a standalone node can never satisfy, or None.
 
     Args:
-        request: what is asked for, in units.
-        total: what the node has in all, in units.
-        asker: name of the task or actor.
-        actor: whether it is an actor.
+        total: the node's total resources, in units like the request.
+        requester: the name of the task or actor.
     """
-    short = next((name for name, units in request.items() if units > total.get(name, 0)), None)
-    if short is None:
+    lacking = next((name for name, units in request.items() if units > total.get(name, 0)), None)
+    if lacking is None:
         return None
-    asked, capacity = _amounts(request), _amounts(total)
-    if short not in total and short not in (CPU, GPU, MEMORY):
+    requested, capacity = _amounts(request), _amounts(total)
+    if lacking not in total and lacking not in (CPU, GPU, MEMORY):
         return errors.UnknownResourceError(
-            f"{asker} asks for resource {short!r}, which no node has; there are:"
-            f" {', '.join(sorted(total))}. Offer it: zray.init(resources={{{short!r}: ...}}), or"
+            f"{requester} asks for resource {lacking!r}, which no node has; there are:"
+            f" {', '.join(sorted(total))}. Offer it: zray.init(resources={{{lacking!r}: ...}}), or"
             f" `zray-node start --resources`",
-            request=asked,
+            request=requested,
             capacity=capacity,
         )
     kind = errors.ActorUnschedulableError if actor else errors.TaskUnschedulableError
     return kind(
-        f"{asker} asks for {asked[short]:g} {short}, and the node has {capacity.get(short, 0):g} in"
-        " all: it could never run. Ask for less, or start the node with more",
-        request=asked,
+        f"{requester} asks for {requested[lacking]:g} {lacking}, and the node has"
+        f" {capacity.get(lacking, 0):g} in all: it could never run. Ask for less, or start the node"
+        " with more",
+        request=requested,
         capacity=capacity,
     )
 

@@ -1,9 +1,4 @@
-"""What the values of the options that say where may be.
-
-What    Checks as in zray/options/validators.py, of strategies and of conditions on nodes' labels;
-        and what of them goes into messages.
-Never   knows a node.
-"""
+"""Validates the placement options, and encodes them for messages."""
 
 from __future__ import annotations
 
@@ -17,12 +12,12 @@ from .validators import WrongTypeError, WrongValueError
 
 
 def scheduling_strategy(_name: str, value: Any) -> Any:
-    """A word, or an object of zray.util.scheduling_strategies."""
+    """Accept "DEFAULT", "SPREAD" or an object of zray.util.scheduling_strategies."""
     if isinstance(value, str):
         if value in ("DEFAULT", "SPREAD"):
             return value
         raise WrongValueError("it must be 'DEFAULT' or 'SPREAD'")
-    from zray.util.scheduling_strategies import (  # Few programs need them.
+    from zray.util.scheduling_strategies import (  # Few programs need this import.
         NodeAffinitySchedulingStrategy,
         NodeLabelSchedulingStrategy,
         PlacementGroupSchedulingStrategy,
@@ -41,41 +36,41 @@ def scheduling_strategy(_name: str, value: Any) -> Any:
 
 
 def placement_group(_name: str, value: Any) -> Any:
-    """A group made by zray.util.placement_group(), "default", or None for none."""
+    """Accept a placement group, "default" or None."""
     if value is not None and value != "default":
         from zray.util.scheduling_strategies import is_placement_group
 
         if not is_placement_group(value):
-            raise WrongValueError("it must be what zray.util.placement_group() returns")
+            raise WrongValueError("it must be a placement group from zray.util.placement_group()")
     return value
 
 
 def in_group(group: Any, bundle: int, captures: bool) -> Any:
-    """Return the strategy that the three options of placement groups stand for."""
+    """Return the strategy that is equivalent to the three placement group options."""
     from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
     return PlacementGroupSchedulingStrategy(group, bundle, captures)
 
 
 def where(strategy: Any, selector: Mapping[str, str] | None) -> list[Any] | None:
-    """Return [strategy, node, soft, label selector, group, wishes], None for anywhere.
+    """Return [strategy, node, soft, label selector, group, soft labels], or None for any node.
 
-    The last two are left out where there are none. brokers/resources/node_selection.py reads it.
+    The last two are omitted if both are empty. brokers/resources/node_selection.py decodes the
+    list.
     """
     if strategy == "DEFAULT" and not selector:
         return None
     if isinstance(strategy, str):
         return [strategy, b"", False, dict(selector or {})]
     node_id: str = getattr(strategy, "node_id", "")
-    rules = {**(selector or {}), **getattr(strategy, "selector", {})}
+    conditions = {**(selector or {}), **getattr(strategy, "selector", {})}
     soft = getattr(strategy, "soft_affinity", False)
-    fields: list[Any] = ["DEFAULT", bytes.fromhex(node_id), soft, rules]
-    group, wishes = getattr(strategy, "group", None), getattr(strategy, "wishes", {})
-    return [*fields, group, wishes] if group is not None or wishes else fields
+    fields: list[Any] = ["DEFAULT", bytes.fromhex(node_id), soft, conditions]
+    group, soft_labels = getattr(strategy, "group", None), getattr(strategy, "wishes", {})
+    return [*fields, group, soft_labels] if group is not None or soft_labels else fields
 
 
 def label_selector(_name: str, value: Any) -> dict[str, str]:
-    """Conditions by label."""
     if not isinstance(value, Mapping) or not all(
         isinstance(text, str) for pair in value.items() for text in pair
     ):

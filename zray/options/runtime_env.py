@@ -1,8 +1,6 @@
-"""What a runtime_env may have in it: variables, folders, modules, packages, a first call.
+"""Validates a runtime_env and normalizes it, using Ray's field names.
 
-What    runtime_env() takes what a user gave, and returns it in one form, with Ray's names;
-        refusal() is the error to raise where it can't.
-Never   looks whether a folder is there: who sends it does (zray/client/runtime_env.py).
+Paths are not checked here, but when their files are uploaded.
 """
 
 from __future__ import annotations
@@ -19,15 +17,15 @@ _NO_PROFILER = "start the nodes under it, or profile the function itself"
 _ELSEWHERE = {
     "conda": "name the packages with pip or uv, or start nodes in that conda environment",
     **dict.fromkeys(("container", "docker", "image_uri"), _NO_IMAGE),
-    "py_executable": "start nodes with that Python: their workers run under it, too",
+    "py_executable": "start the nodes with that Python, which their workers then use too",
     **dict.fromkeys(("nsight", "_nsight", "rocprof_sys", "_rocprof_sys"), _NO_PROFILER),
     "java_jars": "zray runs Python only",
     "plugins": "use working_dir, py_modules, pip, uv and env_vars",
-    "mpi": "start nodes with `zray-node launch`, and use zray inside of them",
+    "mpi": "start nodes with `zray-node launch`, and use zray inside them",
 }
-"""Parts that Ray has, and what to write instead."""
+"""Ray's fields that zray does not support, with the advice for each."""
 _OF_RELEASE = ("_ray_release", "_ray_commit", "_inject_current_ray")
-"""Say which Ray is to be installed; zray is there."""
+"""Fields that select the Ray version to install. They are ignored."""
 _NOTHING: tuple[Any, ...] = ("", [], (), {})
 _FIELDS = {
     "pip": ("packages", "pip_check", "pip_version", "pip_install_options"),
@@ -36,39 +34,40 @@ _FIELDS = {
 _CONFIG = ("setup_timeout_seconds", "eager_install", "log_files")
 
 
-def refusal(given: str, wrong: WrongValueError) -> RuntimeEnvSetupError:
-    """Return the error to raise for a runtime_env.
-
-    Args:
-        given: what was given, and to what.
-        wrong: what a check says of it.
-    """
-    kind = RuntimeEnvTypeError if isinstance(wrong, WrongTypeError) else RuntimeEnvSetupError
-    return kind(f"{given}: {wrong}", option="runtime_env")
+def refusal(context: str, error: WrongValueError) -> RuntimeEnvSetupError:
+    """Return the public error for a failed validation. ``context`` names the value and its use."""
+    kind = RuntimeEnvTypeError if isinstance(error, WrongTypeError) else RuntimeEnvSetupError
+    return kind(f"{context}: {error}", option="runtime_env")
 
 
 def runtime_env(_name: str, value: Any) -> dict[str, Any]:
-    """Return a runtime_env without the parts that ask for nothing."""
+    """Return a normalized runtime_env without its empty fields."""
     if not isinstance(value, Mapping):
         raise WrongTypeError('it must be a dict, such as {"env_vars": {"OMP_NUM_THREADS": "1"}}')
-    found = {}
-    for part, given in value.items():
+    normalized = {}
+    for part, setting in value.items():
         is_known = part in _CHECKS or part in _ELSEWHERE
-        if part in _OF_RELEASE or given is None or (is_known and given in _NOTHING):
+        if part in _OF_RELEASE or setting is None or (is_known and setting in _NOTHING):
             continue
         if part in _ELSEWHERE:
-            raise WrongValueError(f"a runtime_env has no {part} here: {_ELSEWHERE[part]}")
+            raise WrongValueError(
+                f"the runtime_env field {part} is not supported: {_ELSEWHERE[part]}"
+            )
         if not is_known:
             import difflib
 
-            near = difflib.get_close_matches(str(part), _CHECKS, n=1)
-            known = f"did you mean {near[0]}?" if near else f"there are {', '.join(_CHECKS)}"
-            raise WrongValueError(f"a runtime_env has no {part!r}: {known}")
-        if checked := _CHECKS[part](part, given):
-            found[part] = checked
-    if "pip" in found and "uv" in found:
-        raise WrongValueError("pip and uv both make the environment of packages: keep one of them")
-    return found
+            suggestions = difflib.get_close_matches(str(part), _CHECKS, n=1)
+            hint = (
+                f"did you mean {suggestions[0]}?"
+                if suggestions
+                else f"there are {', '.join(_CHECKS)}"
+            )
+            raise WrongValueError(f"a runtime_env has no {part!r}: {hint}")
+        if checked := _CHECKS[part](part, setting):
+            normalized[part] = checked
+    if "pip" in normalized and "uv" in normalized:
+        raise WrongValueError("pip and uv both define the packages to install: keep one of them")
+    return normalized
 
 
 def _env_vars(part: str, value: Any) -> dict[str, str]:
@@ -78,20 +77,20 @@ def _env_vars(part: str, value: Any) -> dict[str, str]:
         raise WrongTypeError(f"{part} must be a dict of strings")
     for name, text in value.items():
         if not name or "=" in name or "\0" in name + text:
-            raise WrongValueError(f"{part} has {name!r}, which no system takes as a variable")
+            raise WrongValueError(f"{part} has {name!r}, which is not a valid environment variable")
     return dict(value)
 
 
 def _path(part: str, value: Any) -> str:
-    """Return the path of a folder or file of the driver's machine."""
-    # What os.fspath() does.
+    """Return a path on the driver's host as a string."""
+    # This is os.fspath() without its type check.
     path = type(value).__fspath__(value) if hasattr(type(value), "__fspath__") else value
     if not isinstance(path, str):
         raise WrongTypeError(f"{part} must be a path, not {type(value).__name__}")
     if "://" in path:
         raise WrongValueError(
-            f"{part} names {path!r}, and files travel inside the cluster only: download it first,"
-            " and name the folder or the zip file"
+            f"{part} names {path!r}, but URLs are not supported: download it first, and"
+            " name the directory or the zip file"
         )
     return path
 
@@ -103,14 +102,14 @@ def _modules(part: str, value: Any) -> list[str]:
 
 
 def _module(part: str, value: Any) -> str:
-    """Return where a module is, by its path or itself."""
+    """Return the path of a module that is given as a path or as a module object."""
     if type(value).__name__ != "module":
         return _path(part, value)
-    folders = list(getattr(value, "__path__", ()))
-    place = folders[0] if folders else getattr(value, "__file__", None)
-    if place is None:
-        raise WrongValueError(f"{part} has {value!r}, which is no file: every Python has it")
-    return str(place)
+    directories = list(getattr(value, "__path__", ()))
+    location = directories[0] if directories else getattr(value, "__file__", None)
+    if location is None:
+        raise WrongValueError(f"{part} has {value!r}, which is built into Python and has no file")
+    return str(location)
 
 
 def _strings(part: str, value: Any) -> list[str]:
@@ -120,45 +119,50 @@ def _strings(part: str, value: Any) -> list[str]:
 
 
 def _packages(part: str, value: Any) -> dict[str, Any]:
-    """Return what to install: a list of requirements, or the path of a file of them."""
+    """Normalize pip or uv. The packages are a list of requirements or the path of a file."""
     fields = dict(value) if isinstance(value, Mapping) else {"packages": value}
     # RuntimeContext.runtime_env has these fields, and a program may pass that dict on.
-    sent = {name: fields.pop(name) for name in ("included", "local") if name in fields}
+    uploaded = {name: fields.pop(name) for name in ("included", "local") if name in fields}
     for name in fields:
         if name not in _FIELDS[part]:
             raise WrongValueError(f"{part} has no {name!r}: there are {', '.join(_FIELDS[part])}")
     packages = fields.get("packages")
     if not packages:
         raise WrongValueError(f"{part} must name packages")
-    found: dict[str, Any] = {
+    normalized: dict[str, Any] = {
         "packages": packages if isinstance(packages, str) else _strings(part, packages)
     }
     if "RAY_RUNTIME_ENV_CREATE_WORKING_DIR" in str(packages):
         raise WrongValueError(
-            f"{part} refers to files of the working_dir, which comes after the packages: name a"
-            " file of requirements by its path here, and put modules into py_modules"
+            f"{part} refers to files of the working_dir, which is set up after the"
+            " packages: name a requirements file by its local path, and put modules into"
+            " py_modules"
         )
     if fields.get(f"{part}_check") is not None and boolean(part, fields[f"{part}_check"]):
-        found["check"] = True
+        normalized["check"] = True
     version = fields.get(f"{part}_version")
     if version and part == "uv":
-        raise WrongValueError("uv_version: each node takes the uv that is installed there")
+        raise WrongValueError(
+            "uv_version is not supported: each node uses the uv that is installed there"
+        )
     if version:
-        found["version"] = _strings("pip_version", [version])[0]
+        normalized["version"] = _strings("pip_version", [version])[0]
     options = fields.get("pip_install_options" if part == "pip" else "uv_pip_install_options")
     if options:
-        found["options"] = _strings(part, options)
-    return found | sent
+        normalized["options"] = _strings(part, options)
+    return normalized | uploaded
 
 
 def _hook(part: str, value: Any) -> Any:
-    """Return a function, or the text that says where one is imported from."""
+    """Accept a function, or its import path."""
     if not (callable(value) or isinstance(value, str)):
-        raise WrongTypeError(f"{part} must be a function, or where it is: 'module.function'")
+        raise WrongTypeError(
+            f"{part} must be a function or its import path, such as 'module.function'"
+        )
     if isinstance(value, str):
         names = value.split(".")
         if len(names) < 2 or not all(map(str.isidentifier, names)):
-            raise WrongValueError(f"{part} must say 'module.function', not {value!r}")
+            raise WrongValueError(f"{part} must have the form 'module.function', not {value!r}")
     return value
 
 

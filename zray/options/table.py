@@ -1,11 +1,9 @@
-"""The options of tasks, actors and methods: one table, three records.
+"""The options of tasks, actors and methods: one table, and three records built from it.
 
-What    OPTIONS holds a row for each option: which of task, actor and method take it, with which
-        default, what it may be, and one line for the docs. TaskOptions, ActorOptions and
-        MethodOptions are made from keyword arguments by that table.
-Never   takes an option and ignores it: what this release cannot honour raises OptionError, which
-        names the option and the reason.
-Spec    docs/reference/options.md, generated from `describe`.
+OPTIONS gives each option's targets, defaults, validator and description. The reference manual is
+generated from describe(). No option is silently ignored: one that this release cannot honour raises
+an OptionError with the reason. The fields of the records are stored in pickles, so their names and
+order must not change.
 """
 
 from __future__ import annotations
@@ -31,10 +29,10 @@ from .validators import Check, NumReturns, WrongTypeError, WrongValueError
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """One row of the table.
+    """A row of the table.
 
-    `defaults` has an entry for each of "task", "actor" and "method" that takes the option. An
-    option that may only have its default is not `kept`: there is nothing to record.
+    `defaults` has an entry for each of "task", "actor" and "method" that accepts the option.
+    `is_stored` is False for an option that has no effect, and thus no field in the records.
     """
 
     name: str
@@ -47,210 +45,229 @@ class Option:
 
     @property
     def field(self) -> str:
-        """Its name in the records."""
+        """The name of its field in the records."""
         return self.alias or self.name
 
 
 def _amount_or_auto(name: str, value: Any) -> float | str:
-    """An amount, or "auto": as much as its runs use."""
     return AUTO if isinstance(value, str) and value == AUTO else validators.amount(name, value)
 
 
 def _refused(name: str, why: str, doc: str, **defaults: Any) -> Option:
-    """Make the row of an option that changes nothing here, and may only say so: its default."""
+    """Return the row of an unsupported option, which accepts only its default."""
     accepted = [value for value in defaults.values() if value is not None][:1]
     check = validators.only(*accepted, why=why)
     return Option(name, "not in this release", defaults, check, doc, kept=False)
 
 
 def _only_tunes(name: str, value: Any) -> bool:
-    """Take an option of Ray that changes no result, with a warning that it does nothing."""
+    """Accept one of Ray's options that does not affect results, and warn that it is ignored."""
     if value is not True:
         warnings.warn(f"{name}={value!r} does nothing: events are always kept", stacklevel=7)
     return validators.boolean(name, value)
 
 
 AUTO = "auto"
-"""As much as its runs use."""
+"""The amount that requests automatic resource sizing from the usage of earlier runs."""
 
 JOURNALED = ("replay", "state")
-"""Kinds of recovery that bring an actor back as it was."""
+"""The recovery modes that restore an actor's state from its journal."""
 
-_NO_FALLBACK = "what finds no node waits for one"
-_NO_MODELS = "models of GPUs are not told apart: give nodes a label, and use label_selector"
+_NO_FALLBACK = "a request that fits no node waits for one"
+_NO_MODELS = "GPU models are not detected: give the nodes a label, and use label_selector"
 
 _ROWS = (
-    # What it needs.
+    # Resources and placement.
     Option(
         "num_cpus", 'number >= 0, or "auto"', {"task": 1, "actor": None}, _amount_or_auto,
-        "CPUs it holds while it runs. An actor that names no resource needs 1 to be placed and "
-        "holds 0; one that names another resource holds 1. With auto it is as many as its runs "
-        "have used.",
+        "The CPUs to reserve while it runs. An actor that requests no resources needs 1"
+        " CPU to be placed and then reserves 0; an actor that requests GPUs or custom"
+        " resources reserves 1. With auto, the amount follows the usage of earlier runs.",
     ),
     Option(
         "num_gpus", "number >= 0", {"task": 0, "actor": 0}, validators.amount,
-        "GPUs it holds, whole ones or a share of one; their indices are in CUDA_VISIBLE_DEVICES.",
+        "The GPUs to reserve: a whole number, or a fraction of one GPU. Their indices are"
+        " in CUDA_VISIBLE_DEVICES.",
     ),
     Option(
         "memory", 'bytes, or "auto"', {"task": 0, "actor": 0}, _amount_or_auto,
-        "Memory it is counted with when it is placed; with auto as much as its runs have used. It "
-        "is no limit for the process.",
+        "The memory to reserve. It affects scheduling only and does not limit the process."
+        " With auto, the amount follows the usage of earlier runs.",
     ),
     Option(
         "resources", "dict of name to number", {"task": None, "actor": None},
         validators.custom_resources,
-        "Amounts of custom resources, as offered by zray.init or zray-node start.",
+        "The custom resources to reserve, as offered by zray.init or zray-node start.",
     ),
     Option(
         "scheduling_strategy", '"DEFAULT", "SPREAD" or a strategy',
         {"task": "DEFAULT", "actor": "DEFAULT"}, placement.scheduling_strategy,
-        "Where to place it: where there is room, on the nodes in turn, or on the node that an "
-        "object of zray.util.scheduling_strategies names.",
+        "How to choose a node. DEFAULT uses a node with free resources, SPREAD uses the"
+        " nodes in turn, and an object of zray.util.scheduling_strategies selects a node,"
+        " labels or a placement group.",
     ),
     Option(
         "placement_group", "placement group", {"task": "default", "actor": "default"},
         placement.placement_group,
-        "Placement group to run in, as PlacementGroupSchedulingStrategy says it too. The default "
-        "is that of the caller, where it captures its children, else none; None is in no group.",
+        "The placement group to run in, equivalent to PlacementGroupSchedulingStrategy."
+        " The default is the caller's group if that captures child tasks, and otherwise no"
+        " group. None means no group.",
     ),
     Option(
         "placement_group_bundle_index", "integer >= -1", {"task": -1, "actor": -1},
-        validators.integer_from(-1), "Bundle of the group to run in; -1 is any that has room.",
+        validators.integer_from(-1),
+        "The bundle of the placement group to run in; -1 means any bundle with free resources.",
     ),
     Option(
         "placement_group_capture_child_tasks", "bool", {"task": False, "actor": False},
-        validators.boolean, "Whether what it submits runs in the group too, unless told otherwise.",
+        validators.boolean,
+        "Whether the tasks and actors that it submits run in the same placement group by default.",
     ),
     Option(
         "label_selector", "dict of label to condition", {"task": None, "actor": None},
         placement.label_selector,
-        'Labels that its node must have: "value", "!value", "in(a, b)", "!in(a, b)", "exists()" '
-        'or "!exists()".',
+        'The labels that its node must have. A condition is "value", "!value", "in(a, b)",'
+        ' "!in(a, b)", "exists()" or "!exists()".',
     ),
     Option(
         "runtime_env", "dict", {"task": None, "actor": None}, env_options.runtime_env,
-        "What its process has around it: variables, folders, modules, packages.",
+        "The environment of its process: environment variables, working directory, modules"
+        " and packages.",
     ),
-    # What it is called.
+    # Naming.
     Option(
         "name", "string", {"task": None, "actor": None, "method": None}, validators.text,
-        "A task's or method's name in events and errors; the name get_actor finds an actor by.",
+        "For a task or method, its name in events and errors. For an actor, the name that"
+        " get_actor looks up.",
     ),
     Option(
         "namespace", "string", {"actor": None}, validators.text,
-        "Where the actor's name is valid; None is the namespace of the session.",
+        "The namespace of the actor's name; None means the driver's namespace.",
     ),
     Option(
         "get_if_exists", "bool", {"actor": False}, validators.boolean,
-        "Return the actor that has the name already instead of raising NameTakenError.",
+        "If an actor with this name exists, return it instead of raising NameTakenError.",
     ),
     Option(
         "lifetime", '"detached" or "non_detached"', {"actor": "non_detached"},
         validators.one_of("detached", "non_detached"),
-        "A detached actor outlives its driver, with all that it creates, until it is killed.",
+        "A detached actor, and everything that it creates, outlives its driver until it is"
+        " killed.",
     ),
-    # What it returns.
+    # Results.
     Option(
         "num_returns", 'integer >= 0, "streaming" or "dynamic"', {"task": None, "method": None},
         validators.num_returns,
-        "How many refs .remote returns. None is 1, or streaming for a generator. With dynamic the "
-        "value of the one ref is those of all items.",
+        "The number of refs that .remote returns. None means 1, or streaming for a"
+        " generator. With dynamic, the single ref resolves to the refs of all items.",
     ),
     Option(
         "_generator_backpressure_num_objects", "integer >= 1",
         {"task": GENERATOR_BACKLOG_MAX, "method": GENERATOR_BACKLOG_MAX},
         validators.integer_from(1),
-        "Items a generator may run ahead of its consumer before it waits.",
+        "The number of items that a generator may produce ahead of its consumer before it"
+        " waits (backpressure).",
         alias="generator_backlog",
     ),
-    # What happens when it fails.
+    # Failures.
     Option(
         "max_retries", "integer >= -1", {"task": 3}, validators.integer_from(-1),
-        "Times a task is started again after its worker died; -1 is without end.",
+        "The number of times that a task is retried after its worker has died; -1 means no"
+        " limit.",
     ),
     Option(
         "retry_exceptions", "bool or list of exception classes", {"task": False, "method": False},
         validators.retry_exceptions,
-        "Whether an exception of the function is a reason to retry, or which ones are.",
+        "Whether to retry also when the function raises an exception, or the exception"
+        " classes for which to do so.",
     ),
     Option(
         "speculate", "bool", {"task": False}, validators.boolean,
-        "Whether a task that takes four times as long as others of its function runs a second time "
-        "where a CPU is idle. What ends first counts: for functions that only compute a value.",
+        "Whether to start a second attempt on an idle CPU when a task takes four times as"
+        " long as other tasks of its function. The first result wins, so use it only for"
+        " functions without side effects.",
     ),
     Option(
         "max_calls", "integer >= 0", {"task": None}, validators.integer_from(0),
-        "A worker ends after this many calls of it, to give back what leaked; 0 is never. None is "
-        "1 for tasks that hold GPUs, whose memory CUDA keeps until then, and 0 for others.",
+        "The number of calls after which a worker exits, which frees leaked resources; 0"
+        " means never. None means 1 for tasks that use GPUs, because CUDA keeps their"
+        " memory until the process exits, and 0 for other tasks.",
     ),
     Option(
         "recovery", '"none", "restart", "replay" or "state"', {"actor": None},
         validators.one_of("none", "restart", "replay", "state"),
-        "What becomes of an actor whose process died: restart runs __init__ again; replay and "
-        "state bring it back as it was, by its calls or by its state.",
+        "How to recover an actor whose process has died. restart runs __init__ again."
+        " replay restores the actor's state by replaying its calls, and state restores it"
+        " from a saved copy.",
     ),
     Option(
         "survives", '"process" or "node"', {"actor": None}, validators.one_of("process", "node"),
-        "What a reply of an actor that comes back as it was outlives: the death of its worker, or "
-        "also the loss of the node it lives on. None is process.",
+        'The failure that an actor with recovery="replay" or "state" survives without'
+        " losing an answered call: the death of its process, or also the loss of its node."
+        " None means process.",
     ),
     Option(
         "checkpoint_every", "integer >= 1", {"actor": None}, validators.integer_from(1),
-        "Calls after which an actor that comes back as it was writes down its state. None is when "
-        "it is worth while, or with recovery=\"state\" each.",
+        'The number of calls between the checkpoints of an actor with recovery="replay" or'
+        ' "state". None means an automatic interval for replay, and every call for state.',
     ),
     Option(
         "max_restarts", "integer >= -1", {"actor": None}, validators.integer_from(-1),
-        'Times an actor is restarted; -1 is without end. None is 0, or -1 with recovery="restart".',
+        "The number of times that an actor is restarted; -1 means no limit. None means 0,"
+        ' or -1 if recovery is set to a mode other than "none".',
     ),
     Option(
         "max_task_retries", "integer >= -1", {"actor": 0, "method": None},
         validators.integer_from(-1),
-        "Times a call is sent again after its actor restarted. A method's None is the actor's.",
+        "The number of times that a call is retried after its actor has restarted. For a"
+        " method, None means the actor's setting.",
     ),
-    # How its calls run.
+    # Execution.
     Option(
         "writable", "bool", {"task": False, "actor": False}, validators.boolean,
-        "Copy arrays among the arguments at once, also those that were read-only when they were "
-        "sent. Else only the pages are copied that are written to.",
+        "Copy array arguments up front, including those that were read-only when they were"
+        " sent. Otherwise pages are copied only when they are written to.",
     ),
     Option(
         "max_concurrency", "integer >= 1", {"actor": None}, validators.integer_from(1),
-        "Calls that run at once. None is 1, or 1000 for a class with async methods.",
+        "The number of calls that may run at once. None means 1, or 1000 for a class with"
+        " async methods.",
     ),
     Option(
         "concurrency_groups", "dict of name to integer >= 1", {"actor": None},
         validators.concurrency_groups,
-        "Named pools of calls, each with a limit of its own.",
+        "Named groups of calls, each with its own concurrency limit.",
     ),
     Option(
         "concurrency_group", "string", {"method": None}, validators.text,
-        "The group of the actor that the method's calls run in.",
+        "The actor's concurrency group in which the method's calls run.",
     ),
     Option(
         "max_pending_calls", "integer >= 1, or -1", {"actor": -1},
         validators.integer_from(-1, but_not=0),
-        "Calls of one caller that may wait before it gets PendingCallsLimitError; -1 is no limit.",
+        "The number of pending calls that one caller may have before it gets"
+        " PendingCallsLimitError; -1 means no limit.",
     ),
     Option(
         "isolation", '"process" or "shared"', {"actor": "process"},
         validators.one_of("process", "shared"),
-        "A process of its own, or one shared with thousands of other actors.",
+        "Whether the actor gets its own process, or shares one with up to thousands of"
+        " other actors.",
     ),
 )  # fmt: skip
 
 _REFUSED_ROWS = (
-    _refused("fallback_strategy", _NO_FALLBACK, "What to try after that.", task=None, actor=None),
-    _refused("accelerator_type", _NO_MODELS, "Model of GPU to place on.", task=None, actor=None),
-    _refused("object_store_memory", "the store is shared", "Bytes of it to keep.", actor=None),
+    _refused("fallback_strategy", _NO_FALLBACK, "Alternative placements.", task=None, actor=None),
+    _refused("accelerator_type", _NO_MODELS, "The GPU model to run on.", task=None, actor=None),
+    _refused("object_store_memory", "the store is shared", "Store memory to reserve.", actor=None),
     Option(
         "allow_out_of_order_execution", "True", {"actor": None},
         validators.only(True, why="sync actors keep the order of calls, others do not"),
-        "Whether calls may overtake each other: those of a sync actor never do.", kept=False,
+        "Whether calls may run out of order. The calls of a sync actor never do.", kept=False,
     ),
     Option(
         "enable_task_events", "bool", {"task": True, "actor": True, "method": True},
-        _only_tunes, "Taken for Ray's programs: events are always kept.", kept=False,
+        _only_tunes, "Accepted for compatibility with Ray. Events are always recorded.", kept=False,
     ),
     _refused(
         "enable_tensor_transport", "arrays travel through shared memory",
@@ -266,9 +283,9 @@ OPTIONS: Mapping[str, Option] = {row.name: row for row in (*_ROWS, *_REFUSED_ROW
 
 
 def describe() -> list[tuple[str, str, str, str, str, str]]:
-    """Return a row (name, kind, task, actor, method, doc) per option, for the docs.
+    """Return (name, kind, task, actor, method, doc) for each option, for the reference manual.
 
-    The three in the middle are the default there, or "" where the option does not apply.
+    The task, actor and method columns hold the default, or "" if the option does not apply.
     """
 
     def default(option: Option, target: str) -> str:
@@ -288,7 +305,7 @@ def describe() -> list[tuple[str, str, str, str, str, str]]:
 
 
 _NONE_COUNTS = ("placement_group",)
-"""Of these None is a value of its own. Of all others it stands for the default."""
+"""The options for which None is a real value. For all others it means the default."""
 
 
 # ---------------------------------------------------------------------------------------- records
@@ -296,17 +313,17 @@ _NONE_COUNTS = ("placement_group",)
 
 @dataclass(frozen=True, slots=True)
 class _Options:
-    """What the three records share: they are made by `parse`, and changed by `merged`."""
+    """The base class of the three immutable options records."""
 
     target: ClassVar[str] = ""
 
     @classmethod
-    def parse(cls, given: Mapping[str, Any]) -> Self:
-        """Return the record of keyword arguments `given`; None stands for the default.
+    def parse(cls, options: Mapping[str, Any]) -> Self:
+        """Build a record from keyword arguments, where None means the default.
 
-        Raises OptionError for an option that is unknown, not of this target, wrong or refused.
+        Raises OptionError if an option is unknown, invalid, unsupported or not for this target.
         """
-        return cls._made(cls._defaults(), given) if given else cls._of_defaults()
+        return cls._made(cls._defaults(), options) if options else cls._of_defaults()
 
     @classmethod
     @cache
@@ -321,30 +338,27 @@ class _Options:
             if row.kept and cls.target in row.defaults
         }
 
-    def merged(self, given: Mapping[str, Any]) -> Self:
-        """Return a copy with the options `given` changed; None stands for the default.
-
-        Raises OptionError as `parse` does.
-        """
-        return self._made({each.name: getattr(self, each.name) for each in fields(self)}, given)
+    def merged(self, overrides: Mapping[str, Any]) -> Self:
+        """Return a copy with some options overridden. The rules and errors are those of `parse`."""
+        return self._made({each.name: getattr(self, each.name) for each in fields(self)}, overrides)
 
     @classmethod
-    def _made(cls, values: dict[str, Any], given: Mapping[str, Any]) -> Self:
-        for name, value in given.items():
+    def _made(cls, values: dict[str, Any], options: Mapping[str, Any]) -> Self:
+        for name, value in options.items():
             option = _find(name, cls.target)
             is_default = value is None and name not in _NONE_COUNTS
             checked = option.defaults[cls.target] if is_default else _checked(option, cls, value)
             if option.kept:
                 values[option.field] = checked
-        made = cls(**values)
-        made._check_together()
-        return made
+        record = cls(**values)
+        record._check_together()
+        return record
 
     def _check_together(self) -> None:
-        """Refuse options that are right one by one and contradict each other."""
+        """Raise OptionError for options that contradict each other."""
 
     def _unpickled(self, state: list[Any]) -> None:
-        """Take over the values of a pickle; an earlier release may not have had the last ones."""
+        """Restore a pickled record. An older release may have lacked the last fields."""
         names = [each.name for each in fields(self)]
         for name, value in {**self._defaults(), **dict(zip(names, state, strict=False))}.items():
             object.__setattr__(self, name, value)
@@ -366,54 +380,56 @@ def _loads_older_pickles(cls: _Record) -> _Record:
 
 @dataclass(frozen=True, slots=True)
 class _PlacedOptions(_Options):
-    """What tasks and actors share: where they run."""
+    """The placement options that tasks and actors share."""
 
     @property
     def names_strategy(self) -> bool:
-        """Whether its author has said how it is placed: then its caller's group is not asked."""
-        given: Any = self
-        return bool(given.scheduling_strategy != "DEFAULT" or given.placement_group != "default")
+        """Whether the placement is explicit, so that the caller's group is not inherited."""
+        options: Any = self
+        return bool(
+            options.scheduling_strategy != "DEFAULT" or options.placement_group != "default"
+        )
 
     @property
     def _names_group(self) -> bool:
-        given: Any = self
-        return given.placement_group is not None and given.placement_group != "default"
+        options: Any = self
+        return options.placement_group is not None and options.placement_group != "default"
 
     @property
     def learns(self) -> list[str]:
-        """Resources of which it is to have as much as its runs use."""
-        given: Any = self
+        """The resources whose amount is "auto"."""
+        options: Any = self
         return [
             name
-            for name, amount in ((CPU, given.num_cpus), (MEMORY, given.memory))
+            for name, amount in ((CPU, options.num_cpus), (MEMORY, options.memory))
             if amount == AUTO
         ]
 
     @property
     def where(self) -> list[Any] | None:
-        """Which node it goes to, as messages say it."""
-        given: Any = self
-        strategy = given.scheduling_strategy
+        """The placement constraints, encoded for messages."""
+        options: Any = self
+        strategy = options.scheduling_strategy
         if self._names_group:
             strategy = placement.in_group(
-                given.placement_group,
-                given.placement_group_bundle_index,
-                given.placement_group_capture_child_tasks,
+                options.placement_group,
+                options.placement_group_bundle_index,
+                options.placement_group_capture_child_tasks,
             )
-        return placement.where(strategy, given.label_selector)
+        return placement.where(strategy, options.label_selector)
 
     def _check_together(self) -> None:
-        given: Any = self
+        options: Any = self
         if not self._names_group:
-            if given.placement_group_bundle_index != -1:
+            if options.placement_group_bundle_index != -1:
                 raise OptionError(
-                    "a bundle's index says nothing without a placement group: name it with"
+                    "a bundle index needs a placement group: name one with"
                     " placement_group, or use PlacementGroupSchedulingStrategy",
                     option="placement_group_bundle_index",
                 )
-        elif given.scheduling_strategy != "DEFAULT":
+        elif options.scheduling_strategy != "DEFAULT":
             raise OptionError(
-                "placement_group and scheduling_strategy both say where it runs: give one",
+                "placement_group and scheduling_strategy both set the placement: give only one",
                 option="placement_group",
             )
 
@@ -421,7 +437,7 @@ class _PlacedOptions(_Options):
 @_loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class TaskOptions(_PlacedOptions):
-    """Options of a remote function. `num_returns` None is 1, or "streaming" for a generator."""
+    """The options of a remote function."""
 
     target: ClassVar[str] = "task"
 
@@ -448,8 +464,8 @@ class TaskOptions(_PlacedOptions):
         _PlacedOptions._check_together(self)
         if self.speculate and self.max_retries == 0:
             raise OptionError(
-                "speculate=True may run a task twice, and max_retries=0 says that it must not:"
-                " drop one of them",
+                "speculate=True may run a task twice, which max_retries=0 forbids: drop"
+                " one of them",
                 option="speculate",
             )
         if self.speculate and self.num_returns == "streaming":
@@ -457,35 +473,32 @@ class TaskOptions(_PlacedOptions):
 
     @staticmethod
     def refuse_speculation() -> None:
-        """Raise OptionError for a generator."""
         raise OptionError(
-            "a generator can't run twice: its caller hears each item of the first run as it comes,"
-            " so speculate=True is for functions that return",
+            "a generator can't run twice, because its caller receives each item as it is"
+            " produced: use speculate=True only for functions that return",
             option="speculate",
         )
 
     def resource_request(self) -> dict[str, int]:
-        """Return what the task holds while it runs, in units of 1/10000, without zeros."""
+        """Return the task's nonzero resource amounts, in units of 1/10000."""
         return _request(self.num_cpus, self.num_gpus, self.memory, self.resources)
 
     @property
     def calls_max(self) -> int:
-        """After how many calls a worker ends; 0: never."""
+        """The number of calls after which a worker exits; 0 for never."""
         return int(self.num_gpus > 0) if self.max_calls is None else self.max_calls
 
     @property
     def env_vars(self) -> dict[str, str]:
-        """Environment variables that the task's process must have."""
         return dict((self.runtime_env or {}).get("env_vars", {}))
 
 
 @_loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class ActorOptions(_PlacedOptions):
-    """Options of an actor class.
+    """The options of an actor class.
 
-    `max_concurrency` None is 1, or 1000 for a class with async methods. Read `restarts` rather than
-    `max_restarts` and `recovery`, which together say it.
+    Use `restarts` for the effective limit, which depends on both `max_restarts` and `recovery`.
     """
 
     target: ClassVar[str] = "actor"
@@ -516,19 +529,20 @@ class ActorOptions(_PlacedOptions):
     survives: str | None
 
     def resource_request(self) -> dict[str, int]:
-        """Return what the actor holds while it lives, in units of 1/10000, without zeros.
+        """Return the nonzero amounts that the actor reserves for its lifetime, in units of 1/10000.
 
-        As in Ray, an actor that names a resource other than memory, but no CPU, holds one CPU.
+        As in Ray, an actor that requests a resource other than memory, but no CPU, reserves one
+        CPU.
         """
-        names_one = bool(self.num_gpus or self.resources)
-        cpus = self.num_cpus if self.num_cpus is not None else int(names_one)
+        has_other_resources = bool(self.num_gpus or self.resources)
+        cpus = self.num_cpus if self.num_cpus is not None else int(has_other_resources)
         return _request(cpus, self.num_gpus, self.memory, self.resources)
 
     def placement_request(self) -> dict[str, int]:
-        """Return what must be free when the actor is placed, in units of 1/10000, without zeros.
+        """Return the nonzero amounts that must be free to place the actor, in units of 1/10000.
 
-        An actor that names no resource is placed where a CPU is, so that a node is not flooded with
-        them. Shared actors, which are many and small by intent, are placed freely.
+        An actor without num_cpus needs a free CPU, so that such actors do not flood a node. Shared
+        actors are meant to be small and numerous, and are exempt.
         """
         request = self.resource_request()
         if self.num_cpus is None and self.isolation == "process":
@@ -537,14 +551,13 @@ class ActorOptions(_PlacedOptions):
 
     @property
     def restarts(self) -> int:
-        """How often the actor is restarted after its process died; -1 is without end."""
+        """The number of times that the actor may be restarted; -1 for no limit."""
         if self.max_restarts is not None:
             return self.max_restarts
         return 0 if self.recovery in (None, "none") else -1
 
     @property
     def env_vars(self) -> dict[str, str]:
-        """Environment variables that the actor's process must have."""
         return dict((self.runtime_env or {}).get("env_vars", {}))
 
     def _check_together(self) -> None:
@@ -564,14 +577,14 @@ class ActorOptions(_PlacedOptions):
         self._check_journaled()
         if self.isolation == "shared" and self.where is not None:
             raise OptionError(
-                'isolation="shared" shares a process with actors that are there already, so it'
-                ' can\'t be placed: use isolation="process"',
+                'isolation="shared" puts the actor into an existing process, so it can\'t'
+                ' be placed: use isolation="process"',
                 option="label_selector" if self.label_selector else "scheduling_strategy",
             )
         if self.isolation == "shared" and self.learns:
             raise OptionError(
-                '"auto" is what a process has used, and isolation="shared" shares it with other'
-                ' actors: use isolation="process", or name an amount',
+                '"auto" measures the usage of a process, and isolation="shared" shares the'
+                ' process with other actors: use isolation="process", or name an amount',
                 option="memory" if self.memory == AUTO else "num_cpus",
             )
         if self.isolation == "shared" and (self.num_gpus or self.runtime_env):
@@ -583,7 +596,7 @@ class ActorOptions(_PlacedOptions):
             )
 
     def _check_journaled(self) -> None:
-        """Refuse what can't come back as it was."""
+        """Raise OptionError for options that need a journal, or that rule one out."""
         if self.recovery not in JOURNALED:
             for option in ("checkpoint_every", "survives"):
                 if getattr(self, option) is not None:
@@ -592,8 +605,8 @@ class ActorOptions(_PlacedOptions):
         name = f'recovery="{self.recovery}"'
         if (self.max_concurrency or 1) > 1 or self.concurrency_groups:
             raise OptionError(
-                f"{name} brings back the effect of calls that ran one after the other: it can't be"
-                " had with max_concurrency or concurrency_groups",
+                f"{name} restores the effect of calls that ran one after the other, so it"
+                " can't be combined with max_concurrency or concurrency_groups",
                 option="recovery",
             )
 
@@ -601,11 +614,7 @@ class ActorOptions(_PlacedOptions):
 @_loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class MethodOptions(_Options):
-    """Options of an actor's method, or of one call of it.
-
-    `max_task_retries` None is what the actor says. `num_returns` None is 1, or "streaming" for a
-    generator.
-    """
+    """The options of an actor's method, or of one call."""
 
     target: ClassVar[str] = "method"
 
@@ -618,7 +627,7 @@ class MethodOptions(_Options):
 
 
 def _find(name: str, target: str) -> Option:
-    """Return the row of an option of `target`, or raise with the nearest name there is."""
+    """Return an option's row, or raise an OptionError that suggests the closest name."""
     option = OPTIONS.get(name)
     if option is not None and target in option.defaults:
         return option
@@ -628,24 +637,28 @@ def _find(name: str, target: str) -> Option:
     import difflib
 
     known = [row.name for row in OPTIONS.values() if target in row.defaults]
-    near = difflib.get_close_matches(name, known, n=1)
-    advice = f"did you mean {near[0]}?" if near else f"there are {', '.join(sorted(known))}"
+    suggestions = difflib.get_close_matches(name, known, n=1)
+    advice = (
+        f"did you mean {suggestions[0]}?"
+        if suggestions
+        else f"there are {', '.join(sorted(known))}"
+    )
     raise OptionError(f"{name!r} is not an option of {target}s: {advice}", option=name)
 
 
 def _checked(option: Option, cls: type[_Options], value: Any) -> Any:
-    """Return `value` as the record keeps it."""
+    """Validate a value, and return it in the form that the record stores."""
     try:
         checked = option.check(option.name, value)
     except WrongValueError as wrong:
-        # Not repr: the value may be huge, or raise when it is shown.
+        # reprlib copes with values that are huge or whose repr() raises.
         shown = reprlib.repr(value)
-        given = f"{cls.target} option {option.name}={shown}"
+        context = f"{cls.target} option {option.name}={shown}"
         if option.name == "runtime_env":
-            raise env_options.refusal(given, wrong) from None
+            raise env_options.refusal(context, wrong) from None
         kind = OptionTypeError if isinstance(wrong, WrongTypeError) else OptionError
-        raise kind(f"{given}: {wrong}", option=option.name) from None
-    # Its size, whatever it is: a number here is an amount, such as bytes of memory.
+        raise kind(f"{context}: {wrong}", option=option.name) from None
+    # The limit applies to the size of the value itself, and not to an amount that it states.
     check_size(f"{cls.target} option {option.name}", size_of(checked), OPTION_BYTES_MAX)
     return checked
 
@@ -656,7 +669,7 @@ def _request(
     memory: float | str,
     resources: Mapping[str, float] | None,
 ) -> dict[str, int]:
-    """Return amounts as units by resource name, without zeros; of what is learnt, the first."""
+    """Return the nonzero amounts in units, by resource. "auto" starts at 1 CPU and no memory."""
     first_cpus = 1 if isinstance(num_cpus, str) else num_cpus
     first_memory = 0 if isinstance(memory, str) else memory
     amounts = {CPU: first_cpus, GPU: num_gpus, MEMORY: first_memory, **(resources or {})}

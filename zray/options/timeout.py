@@ -1,29 +1,23 @@
-"""How long to wait: the one check of every timeout that users give.
-
-What    seconds() takes whatever is a number of seconds, and returns None where that is for ever.
-Never   waits.
-"""
+"""Validates the timeouts that users pass."""
 
 from __future__ import annotations
 
 from typing import Any
 
 FOREVER_S = 1e9
-"""Thirty years. Clocks and locks of the system refuse much longer times, infinity above all."""
+"""About thirty years. The system's clocks and locks reject much longer times, such as infinity."""
 
 
 def seconds(timeout: Any, name: str = "timeout", *, may_be_over: bool = False) -> float | None:
-    """Return a number of seconds to wait, None for ever.
+    """Return a timeout in seconds, or None for no limit.
 
     Args:
-        timeout: None, or any kind of real number; infinity is for ever.
-        name: of the parameter, for errors.
-        may_be_over: a time before now, less than 0, is over at once, as in concurrent.futures and
-            multiprocessing; else it is refused.
+        timeout: None or any real number. Infinity means no limit.
+        name: the parameter's name, for error messages.
+        allow_negative: whether a negative value counts as 0, as in concurrent.futures and
+            multiprocessing.
 
-    Raises:
-        TypeError: it is no number.
-        ValueError: it is not a number (NaN), or less than 0.
+    Raises TypeError if the value is not a number, and ValueError if it is NaN or negative.
     """
     if timeout is None:
         return None
@@ -35,11 +29,11 @@ def seconds(timeout: Any, name: str = "timeout", *, may_be_over: bool = False) -
         return float(timeout)
     if may_be_over and timeout < 0:
         return 0.0
-    raise ValueError(f"{name}={timeout!r}: it is 0 or more seconds, or None to wait for ever")
+    raise ValueError(f"{name}={timeout!r}: it must be 0 or more seconds, or None to wait forever")
 
 
 def _plain(timeout: Any, name: str) -> float:
-    """Return a number of another kind (numpy's, a Decimal, a Fraction) as a float."""
+    """Convert another numeric type, such as numpy's, Decimal or Fraction, to a float."""
     import numbers
 
     if isinstance(timeout, numbers.Number) and not isinstance(timeout, (bool, complex)):
@@ -48,6 +42,6 @@ def _plain(timeout: Any, name: str) -> float:
         except OverflowError:
             return FOREVER_S if timeout > 0 else -1.0  # type: ignore[operator]
         except (TypeError, ValueError):
-            pass  # A complex number of another kind, or a signalling NaN: refused by name below.
+            pass  # Other complex types and signalling NaNs are rejected below.
     advice = f": give {name}.total_seconds()" if hasattr(timeout, "total_seconds") else ""
-    raise TypeError(f"{name}={timeout!r}: it is a number of seconds, or None{advice}")
+    raise TypeError(f"{name}={timeout!r}: it must be a number of seconds, or None{advice}")

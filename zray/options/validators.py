@@ -1,9 +1,6 @@
-"""What the values of options may be: a function for each kind of value.
+"""The validators for option values.
 
-What    A check takes an option's name and the value a user gave, and returns the value as the
-        records keep it.
-Never   knows which options there are; lets a wrong value through, or a subclass of int that is
-        none (True) count as a number.
+A validator takes an option's name and the user's value, and returns the value in its stored form.
 """
 
 from __future__ import annotations
@@ -19,15 +16,15 @@ Check = Callable[[str, Any], Any]
 
 
 class WrongValueError(Exception):
-    """What a check says of a value; zray/options/table.py adds the option's name and the target."""
+    """An invalid value. The caller adds the option's name and target to the message."""
 
 
 class WrongTypeError(WrongValueError):
-    """What a check says of a value that is of another type."""
+    """A value of the wrong type."""
 
 
 def amount(name: str, value: Any) -> float:
-    """A share of a resource; GPUs beyond one can't be shared, so they come whole."""
+    """Accept a resource amount. More than one GPU must be a whole number."""
     amount = value if isinstance(value, float) else _integer(name, value, "a number >= 0")
     try:
         units = to_units(amount)
@@ -38,35 +35,34 @@ def amount(name: str, value: Any) -> float:
     return amount
 
 
-def _integer(_name: str, value: Any, wanted: str = "an integer") -> int:
-    """An int or something of the kind, such as a numpy integer; True is not a number here."""
+def _integer(_name: str, value: Any, expected: str = "an integer") -> int:
+    """Accept an int or an int-like value such as a numpy integer, but not a bool."""
     if isinstance(value, bool) or not hasattr(type(value), "__index__"):
-        raise WrongTypeError(f"it must be {wanted}, not {type(value).__name__}")
+        raise WrongTypeError(f"it must be {expected}, not {type(value).__name__}")
     return operator.index(value)
 
 
 def integer_from(least: int, *, but_not: int | None = None) -> Check:
-    """Integers from `least` up, with a hole where one of them makes no sense."""
+    """Return a validator for integers from `least` up, except `but_not`."""
 
     def check(name: str, value: Any) -> int:
         number = _integer(name, value)
         if number < least or number == but_not:
-            hole = "" if but_not is None else f" and not {but_not}"
-            raise WrongValueError(f"it must be {least} or more{hole}")
+            exception = "" if but_not is None else f" and not {but_not}"
+            raise WrongValueError(f"it must be {least} or more{exception}")
         return number
 
     return check
 
 
 def boolean(_name: str, value: Any) -> bool:
-    """True or False, and nothing that merely counts as one."""
     if not isinstance(value, bool):
         raise WrongTypeError(f"it must be True or False, not {type(value).__name__}")
     return value
 
 
 def text(_name: str, value: Any) -> str:
-    """A string that is not empty."""
+    """Accept a non-empty string."""
     if not isinstance(value, str) or not value:
         kind = WrongValueError if value == "" else WrongTypeError
         raise kind("it must be a string that is not empty")
@@ -74,10 +70,11 @@ def text(_name: str, value: Any) -> str:
 
 
 def one_of(*allowed: str, later: Mapping[str, str] | None = None, otherwise: str = "") -> Check:
-    """One of a few words.
+    """Return a validator that accepts only the given strings.
 
-    `later` says of words from other releases what is to be said of them, and `otherwise` of what is
-    not a string.
+    Args:
+        later: the error message for each value that belongs to another release.
+        otherwise: the error message for a value that is not a string.
     """
 
     def check(_name: str, value: Any) -> str:
@@ -87,13 +84,16 @@ def one_of(*allowed: str, later: Mapping[str, str] | None = None, otherwise: str
             raise WrongValueError(later[value])
         if not isinstance(value, str) and otherwise:
             raise WrongValueError(otherwise)
-        raise WrongValueError("it must be " + " or ".join(repr(word) for word in allowed))
+        raise WrongValueError("it must be " + " or ".join(repr(choice) for choice in allowed))
 
     return check
 
 
 def num_returns(name: str, value: Any) -> NumReturns:
-    """A count, or "streaming"; an array would compare to a list of answers, so types go first."""
+    """Accept a count, "streaming" or "dynamic".
+
+    The type is checked first, because comparing an array yields an array.
+    """
     if isinstance(value, str):
         if value == "streaming":
             return "streaming"
@@ -104,7 +104,7 @@ def num_returns(name: str, value: Any) -> NumReturns:
 
 
 def retry_exceptions(_name: str, value: Any) -> bool | tuple[type[BaseException], ...]:
-    """All exceptions, none, or a list of classes."""
+    """Accept a bool or a list of exception classes."""
     if isinstance(value, bool):
         return value
     if isinstance(value, list | tuple) and all(
@@ -115,7 +115,7 @@ def retry_exceptions(_name: str, value: Any) -> bool | tuple[type[BaseException]
 
 
 def custom_resources(_name: str, value: Any) -> dict[str, float]:
-    """Amounts by name; CPUs, GPUs and memory have options of their own."""
+    """Accept amounts by name, except for CPUs, GPUs and memory, which have their own options."""
     if not isinstance(value, Mapping):
         raise WrongTypeError('it must be a dict of amounts by name, such as {"license": 1}')
     options_of = {CPU: "num_cpus", GPU: "num_gpus", MEMORY: "memory"}
@@ -124,7 +124,7 @@ def custom_resources(_name: str, value: Any) -> dict[str, float]:
             raise WrongValueError("the name of a resource must be a string that is not empty")
         if resource in options_of:
             raise WrongValueError(
-                f"{resource!r} is asked for with the option {options_of[resource]}"
+                f"{resource!r} must be requested with the option {options_of[resource]}"
             )
     try:
         return {resource: amount(resource, share) for resource, share in value.items()}
@@ -133,7 +133,6 @@ def custom_resources(_name: str, value: Any) -> dict[str, float]:
 
 
 def concurrency_groups(name: str, value: Any) -> dict[str, int]:
-    """How many calls may run at once, by the name of the group."""
     if not isinstance(value, Mapping):
         raise WrongTypeError('it must be a dict of call counts by group, such as {"io": 4}')
     at_least_one = integer_from(1)
@@ -141,10 +140,10 @@ def concurrency_groups(name: str, value: Any) -> dict[str, int]:
 
 
 def only(*accepted: Any, why: str) -> Check:
-    """An option of which this release honours some values only, those that change nothing."""
+    """Return a validator that accepts only the values that this release supports."""
 
     def check(_name: str, value: Any) -> Any:
-        # Types are compared first: 0 == False, and an array compares to an array of answers.
+        # Compare the types first, because 0 == False and comparing an array yields an array.
         if any(type(value) is type(each) and value == each for each in accepted):
             return value
         raise WrongValueError(f"not in this release: {why}")

@@ -120,8 +120,8 @@ def test_a_cluster_from_a_backup_has_its_values_and_nothing_that_runs(
         (lambda data: data[:-30], "damaged"),
         (lambda data: data[:100] + b"?" + data[101:], "damaged"),
         (lambda data: data[:10] + b"\2" + data[11:], "format 2"),
-        (lambda data: b"something else", "no backup"),
-        (lambda data: b"", "no backup"),
+        (lambda data: b"something else", "not a backup"),
+        (lambda data: b"", "not a backup"),
     ],
 )
 def test_a_file_that_is_not_whole_or_newer_is_refused(tmp_path, spoil, why):

@@ -309,7 +309,7 @@ def test_a_second_gcs_in_the_same_directory_is_refused_with_the_pid(gcs, driven)
 
 @pytest.mark.parametrize("endpoint", ["tcp://0.0.0.0:1", "tcp://127.0.0.1:0", "@abstract", "x"])
 def test_the_gcs_opens_no_port(endpoint):
-    with pytest.raises(NodeStartError, match="nothing but ipc"):
+    with pytest.raises(NodeStartError, match="binds only ipc"):
         check_local(endpoint)
 
 

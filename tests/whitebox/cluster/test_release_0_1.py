@@ -155,5 +155,5 @@ def test_an_exported_journal_replays(runtime, capsys):
         "5 note('x', 2, key=array([0, 1, 2, 3, 4])) -> '10'",
     ):
         assert call in printed
-    assert "another outcome" not in printed
+    assert "result differs" not in printed
     assert "seen=[[0, 1], '6', '499500', '6', 'Point(1, p)', '7'" in printed

@@ -55,7 +55,7 @@ def test_an_advertised_address_that_leads_elsewhere_is_a_warning() -> None:
     facts = PortFacts("port", "0.0.0.0", 6380, advertised="gate:7000", unreached="no answer")
     (finding,) = judge_ports([facts])
     assert finding.level == WARNING
-    assert "gate:7000: no answer" in finding.found
+    assert "gate:7000 does not arrive: no answer" in finding.found
     (reached,) = judge_ports([PortFacts("port", "0.0.0.0", 6380, advertised="gate:7000")])
     assert reached.level == OK
     assert "gate:7000" in reached.found
@@ -115,8 +115,8 @@ def test_doing_without_keys_is_fine_on_loopback_and_a_failure_beyond() -> None:
         (OwnKey("node", "w1", ""), FAILURE, "keys issue w1 --role node"),
         (OwnKey("node", "w1", "revoked"), FAILURE, "keys issue w1 --role node"),
         (OwnKey("node", "w1", "retired"), FAILURE, "keys issue w1 --role node"),
-        (OwnKey("node", "w1", "retired", elsewhere=1), FAILURE, "bring the folder"),
-        (OwnKey("node", "w1", "valid", elsewhere=1), WARNING, "bring the folder"),
+        (OwnKey("node", "w1", "retired", elsewhere=1), FAILURE, "copy the directory"),
+        (OwnKey("node", "w1", "valid", elsewhere=1), WARNING, "copy the directory"),
         (OwnKey("node", "head", "valid", waiting=1), WARNING, "keys activate --role node"),
     ],
 )

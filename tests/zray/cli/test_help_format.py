@@ -38,7 +38,7 @@ def test_both_names_serve_the_dashboard(name, monkeypatch):
     result = CliRunner().invoke(app, [name, "--dir", "node", "--port", "7", "--open"])
     assert result.exit_code == 0, result.output
     ((directory, options),) = served
-    assert (directory, options["port"], options["opens"]) == ("node", 7, True)
+    assert (directory, options["port"], options["open_browser"]) == ("node", 7, True)
 
 
 @pytest.mark.parametrize("command", ["", "start", "keys", "keys list", "gcs", "gcs backup"])

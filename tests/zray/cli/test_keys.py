@@ -54,7 +54,7 @@ def test_a_member_is_made_listed_changed_and_revoked(keys, run, tmp_path):
     assert run("issue", "worker-3", "--out", str(tmp_path / "again")).code == 0
     assert row["key"] in run("retire", "worker-3").out
     assert "has one key only" in run("retire", "worker-3").out
-    assert "counts for nothing" in run("revoke", "worker-3").out
+    assert "is revoked" in run("revoke", "worker-3").out
     states = [each["state"] for each in json.loads(run("list", "--json").out)["keys"]]
     assert states == ["valid"] * 3 + ["revoked"] * 2
 
@@ -99,13 +99,13 @@ def test_no_secret_is_ever_printed(keys, run, tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "code", "said"),
     [
-        (["revoke", "nobody"], 1, "no key or member that counts"),
-        (["revoke", "head"], 1, "activate another key of it first"),
-        (["retire", "nobody"], 1, "no key that counts"),
+        (["revoke", "nobody"], 1, "matches no key or member"),
+        (["revoke", "head"], 1, "activate another key first"),
+        (["retire", "nobody"], 1, "no valid key"),
         (
             ["issue", "one", "--role", "king", "--out", "x"],
             2,
-            "no role: node, client, gateway or caller",
+            "not a role: use node, client, gateway or caller",
         ),
         (["issue", "gateway", "--out", "x"], 1, "is a role"),
         (["list", "--dir", "nowhere"], 1, "zray-node keygen"),

@@ -114,7 +114,7 @@ def test_notes_of_a_broken_client_are_counted_and_the_others_read() -> None:
     lineage = explained(of_driver(10), rows)
     assert links(lineage, of_driver(10)) == [(TAKES, of_driver(1))]
     assert lineage.dropped == 5
-    assert "5 notes" in tree(lineage)
+    assert "5 lineage records" in tree(lineage)
 
 
 def test_a_picture_has_a_box_for_each_step_and_none_upon_another() -> None:

@@ -41,5 +41,5 @@ def test_files_that_requirements_name_are_sent_with_them(tmp_path, monkeypatch):
     assert listed("all.txt") == ["one", "two", "three", "four"]
     assert listed(["zero", "-r all.txt"]) == ["zero", "one", "two", "three", "four"]
     (tmp_path / "more" / "last.txt").write_text("-r base.txt", encoding="utf-8")
-    with pytest.raises(RuntimeEnvSetupError, match="it names itself"):
+    with pytest.raises(RuntimeEnvSetupError, match="it includes itself"):
         listed("all.txt")

@@ -35,4 +35,4 @@ def test_a_token_stays_and_an_empty_file_is_none(tmp_path):
 def test_what_cannot_be_served_is_said_before_the_address_is(tmp_path, options, message):
     given = {"port": 0, "host": "127.0.0.1", **options}
     with pytest.raises(errors.ZrayError, match=message):
-        serve(str(tmp_path), tell=pytest.fail, **given)
+        serve(str(tmp_path), on_listening=pytest.fail, **given)

@@ -125,7 +125,7 @@ def test_a_client_that_does_not_read_is_cut_and_the_others_are_answered(world: W
         unread = sum(client.unread_bytes for client in world.gateway.clients.values())
         assert unread <= GATEWAY_UNREAD_BYTES_MAX
     assert world.cuts == [TEA]
-    assert any("cut" in note for note in world.notes)
+    assert any("disconnected" in note for note in world.notes)
     world.say(TEA, call("shop.sell"))
     world.takes = lambda routing_id: True
     assert world.hear(TEA) == [], "who is cut is not heard"

@@ -39,7 +39,7 @@ def test_frames_go_both_ways_as_they_are(world: World):
     ("service", "says"),
     [
         (b"echo.text", "bytes or a list of them, and not str"),
-        (b"echo.items", "no generator"),
+        (b"echo.items", "cannot come from a generator"),
         (b"gone", "ActorNotFoundError"),
     ],
 )

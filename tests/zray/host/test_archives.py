@@ -106,7 +106,7 @@ def test_an_archive_writes_nothing_outside_its_folder(name, tmp_path):
     file = io.BytesIO()
     with zipfile.ZipFile(file, "w") as archive:
         archive.writestr(name, "text")
-    with pytest.raises(RuntimeEnvSetupError, match="outside its folder"):
+    with pytest.raises(RuntimeEnvSetupError, match="outside its directory"):
         archives.unpack(file, str(tmp_path / "made"))
     assert list(tmp_path.iterdir()) == []
 

@@ -212,7 +212,7 @@ def test_init_refuses_what_it_does_not_honour(options: dict[str, Any], said: str
 
 def test_options_of_ray_that_only_tune_are_taken_with_one_warning() -> None:
     given = {"num_cpus": 1, "include_dashboard": True, "_system_config": {}, "dashboard_port": None}
-    with pytest.warns(UserWarning, match="takes include_dashboard, _system_config") as caught:
+    with pytest.warns(UserWarning, match="accepts include_dashboard, _system_config") as caught:
         left = config.without_what_only_tunes(given, "zray.init()", callers=0)
     assert left == {"num_cpus": 1}
     (warning,) = caught
@@ -299,7 +299,7 @@ def test_settings_of_a_node_among_others(
     ("given", "said"),
     [
         ({"head": True, "join": "a:1"}, "head or join"),
-        ({"port": 1}, "say head or join too"),
+        ({"port": 1}, "set head or join too"),
         ({"head": True, "port": 65536}, "65535"),
         ({"head": True, "port": "x"}, "number"),
         ({"join": "a"}, "HOST:PORT"),

@@ -182,7 +182,7 @@ def test_of_several_addresses_one_is_enough(port: int) -> None:
         address = f"zray://{nobody},127.0.0.1:{port}"
         found = find(address=address, keys="none").settings["cluster"]["join"]
         assert found == [f"tcp://{nobody}", f"tcp://127.0.0.1:{port}"]
-        with pytest.raises(NodeStartError, match=f"nobody answers at {nobody}"):
+        with pytest.raises(NodeStartError, match=f"no node answers at {nobody}"):
             find(address=f"zray://{nobody}", keys="none")
 
 

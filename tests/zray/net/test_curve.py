@@ -139,7 +139,7 @@ def test_a_file_that_says_something_else_is_refused_and_the_old_table_stays(keys
 def test_half_a_file_is_refused(keys):
     with open(_file(keys), "r+") as file:
         file.truncate(100)
-    with pytest.raises(SecurityError, match="no file of cluster keys"):
+    with pytest.raises(SecurityError, match="not a valid cluster key file"):
         ClusterKeys.load(keys.directory)
 
 
@@ -181,7 +181,7 @@ def test_a_rotation_has_three_steps_and_the_old_key_opens_nothing_after_the_last
 
 def test_a_revoked_key_is_not_used_either(keys):
     keys.revoke(keys.pair(Role.GATEWAY).public)
-    with pytest.raises(SecurityError, match="no gateway key"):
+    with pytest.raises(SecurityError, match="no valid gateway key"):
         keys.pair(Role.GATEWAY)
 
 
@@ -227,7 +227,7 @@ def test_each_member_has_a_key_of_its_own_and_can_be_shut_out_alone(keys, tmp_pa
     assert keys.member_of(lost) == "one"
     assert keys.role_of(two.pair(Role.NODE).public) is Role.NODE
     assert lost not in keys.server_keys()
-    with pytest.raises(SecurityError, match="no key or member that counts"):
+    with pytest.raises(SecurityError, match="matches no key or member"):
         keys.revoke("one")
 
 
@@ -238,7 +238,7 @@ def test_a_change_reaches_others_by_the_word_of_an_authority_alone(keys, tmp_pat
     assert one.role_of(key) is None
     assert not two.adopt(keys.roster.plain(), keys.pair(Role.NODE).public), "it is no news"
     for sender in (key, one.pair(Role.NODE).public, make_pair().public, b""):
-        with pytest.raises(SecurityError, match="who may not change it"):
+        with pytest.raises(SecurityError, match="that may not change it"):
             one.adopt(keys.roster.plain(), sender)
     assert _told(keys, one)
     assert one.role_of(key) is Role.NODE
@@ -272,7 +272,7 @@ def test_a_list_of_another_cluster_is_none_of_ours(keys, tmp_path):
 
 @pytest.mark.parametrize("plain", [None, [], {}, 7, {"cluster": "c"}, {"keys": [[]]}])
 def test_what_is_no_list_is_refused(keys, plain):
-    with pytest.raises(SecurityError, match="no list of keys"):
+    with pytest.raises(SecurityError, match="invalid key list"):
         keys.adopt(plain, keys.pair(Role.NODE).public)
 
 
@@ -298,13 +298,13 @@ def test_keys_are_changed_where_the_tables_are(keys, tmp_path):
         lambda: one.issue_caller("shop", str(tmp_path / "shop")),
         lambda: one.admit(make_pair().public, Role.NODE),
     ):
-        with pytest.raises(SecurityError, match="changed in the folder of head, where"):
+        with pytest.raises(SecurityError, match="changed only in the key directory of head, where"):
             change()
 
 
 def test_the_head_does_not_shut_itself_out(keys):
     for who in ("head", keys.pair(Role.NODE).public):
-        with pytest.raises(SecurityError, match="activate another key of it first"):
+        with pytest.raises(SecurityError, match="activate another key first"):
             keys.revoke(who)
     old = keys.pair(Role.NODE).public
     keys.add(Role.NODE)
@@ -320,7 +320,7 @@ def test_a_member_gets_a_new_key_and_its_old_one_is_retired(keys, tmp_path):
     assert keys.retire("one") == [first]
     assert keys.server_keys([first]) == [second]
     assert keys.retire("one") == []
-    with pytest.raises(SecurityError, match="no key that counts"):
+    with pytest.raises(SecurityError, match="no valid key"):
         keys.retire("nobody")
 
 
@@ -339,7 +339,7 @@ def test_a_caller_gets_three_keys_as_text_that_a_shell_reads(keys, tmp_path):
     assert zmq.curve_public(told[2]) == told[1]
     assert (keys.role_of(told[1]), keys.member_of(told[1])) == (Role.CALLER, "shop")
     assert (_mode(tmp_path / "shop"), _mode(path)) == (0o700, 0o600)
-    with pytest.raises(SecurityError, match="is there already"):
+    with pytest.raises(SecurityError, match="already exists"):
         keys.issue_caller("shop", str(tmp_path / "shop"))
     assert len(keys.roster.valid_keys("shop")) == 1
 
@@ -353,7 +353,7 @@ def test_gateways_know_who_may_call_and_clients_do_not(keys, tmp_path):
 
 def test_a_name_has_one_role(keys, tmp_path):
     keys.issue("one", Role.CLIENT, str(tmp_path / "one"))
-    with pytest.raises(SecurityError, match="one is a client already"):
+    with pytest.raises(SecurityError, match="one already exists as a client"):
         keys.issue("one", Role.NODE, str(tmp_path / "again"))
 
 
@@ -373,7 +373,7 @@ def test_a_key_that_was_listed_once_is_not_listed_again(keys):
     key = make_pair().public
     keys.admit(key, Role.NODE, "stolen")
     keys.revoke("stolen")
-    with pytest.raises(SecurityError, match="listed already: revoked, of stolen"):
+    with pytest.raises(SecurityError, match=r"already listed for stolen \(revoked\)"):
         keys.admit(key, Role.NODE, "harmless")
 
 

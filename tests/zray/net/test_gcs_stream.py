@@ -202,7 +202,7 @@ def test_who_says_something_else_is_hung_up_on(
 
 
 def test_what_could_be_reached_from_elsewhere_is_not_bound(run_folder: Path) -> None:
-    with pytest.raises(NodeStartError, match="nothing but ipc://"):
+    with pytest.raises(NodeStartError, match="binds only ipc://"):
         GcsEndpoint("tcp://127.0.0.1:0")
     with pytest.raises(NodeStartError, match="shorter"):
         GcsEndpoint(f"ipc://{run_folder}/{'x' * 120}")

@@ -336,7 +336,7 @@ def test_who_shows_a_key_that_was_revoked_is_hung_up_on(ends, keys, tmp_path):
         ]
         assert "elsewhere was revoked" in ends.events[-1].reason
         assert not link.knows(OTHER)
-        with pytest.raises(SecurityError, match="no key of elsewhere counts"):
+        with pytest.raises(SecurityError, match="no valid key of elsewhere"):
             link.connect(OTHER, there.inbox.address, [there.inbox.server_key])
     finally:
         there.close()

@@ -243,7 +243,7 @@ def test_a_strategy_with_a_wrong_part_is_refused_where_it_is_made() -> None:
 
 def test_a_shared_actor_is_not_placed() -> None:
     message = _refusal(ActorOptions, isolation="shared", scheduling_strategy="SPREAD")
-    assert "shares a process" in message
+    assert "into an existing process" in message
 
 
 def test_what_may_run_twice_is_no_generator_and_not_to_run_once() -> None:

@@ -31,7 +31,7 @@ def test_what_no_clock_can_count_is_for_ever(given):
 
 @pytest.mark.parametrize("given", [-1, -0.001, -math.inf, math.nan, np.float64("nan"), -(10**400)])
 def test_less_than_nothing_and_not_a_number_are_refused(given):
-    with pytest.raises(ValueError, match=r"^patience_s=.* or None to wait for ever"):
+    with pytest.raises(ValueError, match=r"^patience_s=.* or None to wait forever"):
         seconds(given, "patience_s")
 
 
@@ -39,7 +39,7 @@ def test_less_than_nothing_and_not_a_number_are_refused(given):
     "given", ["5", True, np.True_, 1j, [1], timedelta(seconds=1), Decimal("sNaN"), np.zeros(1)]
 )
 def test_what_is_no_number_of_seconds_is_refused(given):
-    with pytest.raises(TypeError, match=r"^timeout=.*it is a number of seconds"):
+    with pytest.raises(TypeError, match=r"^timeout=.*it must be a number of seconds"):
         seconds(given)
 
 
